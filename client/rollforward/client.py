@@ -6,7 +6,7 @@ import io
 import os
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -161,6 +161,7 @@ class Client:
         into: str = "",
         time_column: str = "",
         current_tables: bool = False,
+        allow_differences: Sequence[str] = (),
         timeout_s: float = 3600,
         key: str = "",
         wait: bool = True,
@@ -178,6 +179,9 @@ class Client:
             "current_tables": current_tables,
             "timeout_s": timeout_s,
         }
+        if allow_differences:
+            # A server before 0.8.0 rejects the field.
+            request["allow_differences"] = allow_differences
         return self.begin(pipeline, request, key=key, wait=wait)
 
     def rewind(

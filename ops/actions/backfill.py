@@ -8,8 +8,11 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
+from ops.actions.backfill_readers import sql_sink_readers, sql_sinks_of
 from ops.drivers import control
-from ops.machine.environment import Progress
+from ops.machine.environment import Progress, settings_now
+from pipelines.backfill.readers import SinkReaders, rewrites, would_rewrite
+from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.recomputes import DONE, FAILED, WITHDRAWN, RecomputeRow, Recomputes
@@ -20,10 +23,12 @@ from pipelines.plan.backfills import (
     FUNCTION,
     BackfillOptions,
     BackfillPlan,
+    allowing_differences,
     as_backfill_plan,
     backfill_plans,
     chosen_backfills,
 )
+from pipelines.scripts.deployment.lineage import resolve_queries
 from statestore.errors import InvalidInput, Unavailable
 from statestore.runtime.clock import Deadline
 
@@ -50,6 +55,8 @@ class BackfillResult:
     `counts` has the fields of `ComparisonCounts`: how many keys, or rows of a sink, were equal, changed, added or removed.
     A general backfill adds `state`, the corrected entries of state that is still open, and `unreplaced`. One through a
     query's function compares nothing, and counts the rows that it has `sent`.
+
+    `warnings` say what can differ from a run without the backfill, in this query and in those that stream from its sink.
     """
 
     query: str
@@ -58,11 +65,13 @@ class BackfillResult:
     dry_run: bool
     batch: int | None
     counts: dict[str, int]
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, row: RecomputeRow) -> BackfillResult:
         """Build a backfill's result from the slices of its request that have finished so far."""
-        return cls(row.query, utc_text(row.from_ms), utc_text(row.next_ms), row.dry_run, row.batch, row.counts)
+        period = utc_text(row.from_ms), utc_text(row.next_ms)
+        return cls(row.query, *period, row.dry_run, row.batch, row.counts, row.warnings)
 
     @property
     def corrected(self) -> int:
@@ -86,7 +95,11 @@ class BackfillResult:
 
     @property
     def warning(self) -> str:
-        """Says what is left out, or removed from a sink without replacement; empty if nothing is."""
+        """Says what is left out, is removed from a sink without replacement, or can differ; empty if nothing is."""
+        return " ".join(filter(None, (self._count_warning, *self.warnings)))
+
+    @property
+    def _count_warning(self) -> str:
         if expired := self.counts.get("expired"):
             return (
                 f"The backfill of {self.query} cannot check or correct {expired:,} result{'' if expired == 1 else 's'} "
@@ -117,7 +130,13 @@ def periods_of(
 ) -> list[BackfillPlan]:
     """The queries to backfill: the named one, or else those that `chosen_backfills` selects. Raises `InvalidInput`."""
     names = () if query is None else (query,)
-    return chosen_backfills(plans_of(registry.pipeline(pipeline)), names, options, every=every)
+    plans = plans_of(registry.pipeline(pipeline))
+    allowed = _allowed_queries(registry, pipeline, options or BackfillOptions())
+    return chosen_backfills(allowing_differences(plans, pipeline, allowed), names, options, every=every)
+
+
+def _allowed_queries(registry: Registry, pipeline: str, options: BackfillOptions) -> tuple[str, ...]:
+    return options.allow_differences and resolve_queries(registry.pipelines(), pipeline, options.allow_differences)
 
 
 def skipped_queries(row: PipelineDefinition, chosen: Iterable[BackfillPlan]) -> dict[str, str]:
@@ -156,20 +175,26 @@ def backfill(
     await_driver: bool = False,
     options: BackfillOptions | None = None,
     request_id: str = "",
+    settings: Settings | None = None,
 ) -> BackfillResult:
     """Have the driver recompute a query's results from `from_ms` (inclusive) to `to_ms` (exclusive), and return the
     counts of keys that differed.
 
     `published` is for Dagster runs, which fill the partitions themselves. With `await_driver` the request waits for a
     driver if none runs now, and raises `PipelineStopped` once the pipeline is no longer meant to run. A call with the
-    `request_id` of an earlier one only waits for that request.
+    `request_id` of an earlier one only waits for that request. `settings`, by default this machine's, say where
+    a SQL sink is.
     Raises `InvalidInput` where it cannot be computed, `Unavailable` when the pipeline does not run or gives no answer.
     """
     options = options or BackfillOptions()
     require_aligned(query, from_ms, to_ms, options)
     plan = as_backfill_plan(query)
-    options = replace(options, destination=options.destination or plan.destination)
     deployed = registry.pipeline(pipeline)
+    allowed = _allowed_queries(registry, pipeline, options)
+    options = replace(options, destination=options.destination or plan.destination, allow_differences=allowed)
+    if deployed.script is None and f"{pipeline}.{plan.name}" in allowed:
+        # Joined tables are all that can differ in a SQL query that has a backfill.
+        options = replace(options, current_tables=True)
     if options.time_column and deployed.script is None:
         hint = "a SQL table's range applies to its window or date, and a stream's to ROWTIME"
         raise InvalidInput("--time-column is for PySpark scripts", pipeline=pipeline, hint=hint)
@@ -180,8 +205,24 @@ def backfill(
         deployed.require_no_rewind()
         _require_running(registry, pipeline)
     rows = Recomputes(registry.engine)
+    readers = _sql_readers(registry, deployed, plan.name, options, settings)
     request = request_id
     if not request_id or rows.get(request_id) is None:
+        if readers.protected and not dry_run:
+            # A dry run compares the whole range, and raises if it finds a result to rewrite.
+            backfill(
+                registry,
+                pipeline,
+                plan,
+                from_ms=from_ms,
+                to_ms=to_ms,
+                dry_run=True,
+                timeout_s=timeout_s,
+                on_progress=on_progress,
+                await_driver=await_driver,
+                options=options,
+                settings=settings,
+            )
         request = rows.ask(
             pipeline,
             query.name,
@@ -206,7 +247,27 @@ def backfill(
             reason=row.error,
             hint=_LEFT_OLDER if plan.method == FUNCTION and row.batch is not None else "",
         )
-    return BackfillResult.of(row)
+    return _with_readers(BackfillResult.of(row), readers)
+
+
+def _sql_readers(
+    registry: Registry, row: PipelineDefinition, query: str, options: BackfillOptions, settings: Settings | None
+) -> SinkReaders:
+    """The queries that stream from the SQL sinks to which the backfill's corrections are copied."""
+    if options.destination or not (sinks := sql_sinks_of(row, query)):
+        return SinkReaders()
+    readers = sql_sink_readers(registry.pipelines(), sinks, settings or settings_now())
+    return SinkReaders(readers, options.allow_differences)
+
+
+def _with_readers(result: BackfillResult, readers: SinkReaders) -> BackfillResult:
+    """The result with its effect on these readers. Raises `InvalidInput` for a dry run whose corrections would break one."""
+    if not (rewritten := result.corrected - result.counts.get("added", 0)):
+        return result
+    if result.dry_run:
+        readers.require_none_protected(would_rewrite(rewritten))
+    warnings = readers.warnings(rewrites(result.query, dry_run=result.dry_run))
+    return replace(result, warnings=(*result.warnings, *warnings))
 
 
 def _require_running(registry: Registry, pipeline: str) -> None:

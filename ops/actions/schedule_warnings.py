@@ -18,14 +18,14 @@ from statestore.kafka.admin import Admin
 
 
 def schedule_warnings(
-    schedule: BackfillSchedule, queries: Sequence[BackfillPlan | Query], settings: Settings
+    schedule: BackfillSchedule, queries: Sequence[BackfillPlan | Query], settings: Settings, pipeline: str = ""
 ) -> list[str]:
     """Warnings about a backfill schedule: its queries' window retention and, with Kafka, their topics' settings."""
-    warnings = schedule.warnings(queries)
+    warnings = schedule.warnings(queries, pipeline)
     if not settings.bootstrap_servers:
         return warnings
     admin, archived = Admin(with_short_timeout(settings).kafka_config()), settings.archive_config() is not None
-    for plan in schedule.select(queries):
+    for plan in schedule.select(queries, pipeline):
         for topic in dict.fromkeys((*plan.reads.streams, *plan.reads.tables)):
             try:
                 configs = admin.configs(topic)

@@ -10,6 +10,7 @@ import typer
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.cli.past import time_ms
+from ops.cli.schedule import ALLOW_DIFFERENCES_HELP
 from ops.machine.registry import registry_of
 from ops.terminal.output import answer, note, progress, say, table
 from statestore.errors import InvalidInput
@@ -52,6 +53,9 @@ def backfill(
     current_tables: Annotated[
         bool, typer.Option("--current-tables", help="Join with today's rows of a table whose history is gone.")
     ] = False,
+    allow_differences: Annotated[
+        list[str] | None, typer.Option("--allow-differences", metavar="[PIPELINE.]QUERY", help=ALLOW_DIFFERENCES_HELP)
+    ] = None,
     timeout_s: Annotated[float, typer.Option("--timeout", min=1, help="Seconds to wait for each query.")] = 3600.0,
     json: Json = False,
 ) -> None:
@@ -69,7 +73,7 @@ def backfill(
 
     if every and query is not None:
         raise typer.BadParameter("--all cannot be combined with --query")
-    options = BackfillOptions(into, time_column, current_tables)
+    options = BackfillOptions(into, time_column, current_tables, tuple(allow_differences or ()))
     from_ms, to_ms = time_ms(since), time_ms(until)
     assert from_ms is not None
     assert to_ms is not None

@@ -66,7 +66,7 @@ def compare(
         str | None,
         typer.Option(
             *("--pipeline", "-p", "--time-column", "--backfill-cron", "--backfill-lookback", "--backfill-timezone"),
-            *("--backfill-query", "--idempotent", "--backfill-into", "--start-fresh"),
+            *("--backfill-query", "--backfill-allow-differences", "--idempotent", "--backfill-into", "--start-fresh"),
             hidden=True,
             help="Ignored.",
         ),

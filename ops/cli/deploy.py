@@ -56,6 +56,10 @@ def deploy(
     current_tables: Annotated[
         bool, typer.Option("--backfill-current-tables", help=schedule.CURRENT_TABLES_HELP)
     ] = False,
+    allow_differences: Annotated[
+        list[str] | None,
+        typer.Option("--backfill-allow-differences", metavar="[PIPELINE.]QUERY", help=schedule.ALLOW_DIFFERENCES_HELP),
+    ] = None,
     arguments: deploy_script.Arguments = None,
     _py_files: deploy_script.PyFiles = None,
     _files: deploy_script.Files = None,
@@ -89,7 +93,13 @@ def deploy(
     if start_fresh and not (replace or dry_run):
         raise typer.BadParameter("--start-fresh needs --replace")
     backfill = schedule.from_options(
-        cron, lookback, timezone, tables, prefix="--backfill-", current_tables=current_tables
+        cron,
+        lookback,
+        timezone,
+        tables,
+        prefix="--backfill-",
+        current_tables=current_tables,
+        allow_differences=allow_differences,
     )
     if file is None or not launch_line.is_sql(file, module):
         given = deploy_script.request_of(

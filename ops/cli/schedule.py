@@ -22,6 +22,10 @@ LOOKBACK_HELP = "How far back each backfill recomputes: 6h, 3d or 2w."
 TIMEZONE_HELP = "IANA time zone of the cron expression. Default: UTC."
 QUERY_HELP = "Backfill only this query; repeat for several. Default: the plain aggregations if any, else all."
 CURRENT_TABLES_HELP = "Let backfills join with today's rows of a table whose history is gone."
+ALLOW_DIFFERENCES_HELP = (
+    "Go on although this query may end with other rows: it streams from the backfilled sink, or is the backfilled "
+    "query and cannot be recomputed exactly. Repeat for several."
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -41,6 +45,9 @@ def schedule(
     remove: Annotated[bool, typer.Option("--remove", help="Remove the schedule.")] = False,
     json: Json = False,
     current_tables: Annotated[bool, typer.Option("--current-tables", help=CURRENT_TABLES_HELP)] = False,
+    allow_differences: Annotated[
+        list[str] | None, typer.Option("--allow-differences", metavar="[PIPELINE.]QUERY", help=ALLOW_DIFFERENCES_HELP)
+    ] = None,
 ) -> None:
     """Show, set or remove a pipeline's backfill schedule. Dagster runs it.
 
@@ -48,11 +55,24 @@ def schedule(
     """
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import schedule_backfill
+    from pipelines.scripts.deployment.lineage import resolve_queries
 
-    wanted = from_options(cron, lookback, timezone, queries, prefix="--", current_tables=current_tables)
+    wanted = from_options(
+        cron,
+        lookback,
+        timezone,
+        queries,
+        prefix="--",
+        current_tables=current_tables,
+        allow_differences=allow_differences,
+    )
     if remove and wanted is not None:
         raise typer.BadParameter("--remove cannot be combined with a new schedule")
     settings = settings_of_here()
+    if allow_differences:
+        with registry_of(settings) as registry:
+            registry.pipeline(pipeline)
+            resolve_queries(registry.pipelines(), pipeline, allow_differences)
     changed = (remove or wanted is not None) and execute(schedule_backfill(pipeline, wanted), settings).changed
     with registry_of(settings) as registry:
         found, warnings = current_schedule(settings, registry, pipeline)
@@ -76,29 +96,34 @@ def from_options(
     *,
     prefix: str,
     current_tables: bool = False,
+    allow_differences: list[str] | None = None,
 ) -> BackfillSchedule | None:
     """The schedule that the options describe; None if none is given. Raises `InvalidInput`, `typer.BadParameter`."""
     from pipelines.metastore.schedules import parse_schedule
 
-    if cron is None and lookback is None and timezone is None and not queries and not current_tables:
+    if cron is None and lookback is None and timezone is None and not (queries or current_tables or allow_differences):
         return None
     if cron is None or lookback is None:
         raise typer.BadParameter(f"a backfill schedule needs both {prefix}cron and {prefix}lookback")
     zone = "UTC" if timezone is None else timezone
-    return parse_schedule(cron, lookback, zone, queries or (), current_tables=current_tables)
+    return parse_schedule(
+        cron, lookback, zone, queries or (), current_tables=current_tables, allow_differences=allow_differences or ()
+    )
 
 
 def current_schedule(
     settings: Settings, registry: Registry, pipeline: str
 ) -> tuple[BackfillSchedule | None, list[str]]:
-    """The pipeline's schedule and the warnings about it. Raises `InvalidInput` for an unknown pipeline."""
+    """The pipeline's schedule, and the warnings about any that affects it. Raises `InvalidInput` if it is unknown."""
     from ops.actions.backfill import plans_of
+    from ops.actions.backfill_readers import reader_warnings
     from ops.actions.schedule_warnings import schedule_warnings
     from pipelines.metastore.embedded import stored_schedule
 
     queries = list(plans_of(registry.pipeline(pipeline)).values())
     found = stored_schedule(registry, pipeline)
-    return found, [] if found is None else schedule_warnings(found, queries, settings)
+    own = [] if found is None else schedule_warnings(found, queries, settings, pipeline)
+    return found, [*own, *reader_warnings(registry, pipeline, settings)]
 
 
 def show_schedule(found: BackfillSchedule | None, warnings: list[str]) -> None:

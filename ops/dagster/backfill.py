@@ -34,6 +34,11 @@ class BackfillConfig(dg.Config):
     dry_run: bool = Field(default=False, description="Only compare with the stream's result; change nothing.")
     timeout_s: float = Field(default=3600.0, description="Seconds to wait for the driver to finish each table.")
     current_tables: bool = Field(default=False, description="Join with today's rows of a table whose history is gone.")
+    allow_differences: list[str] = Field(
+        default=[],
+        description="Go on although these queries, each as [PIPELINE.]QUERY, may end with other rows: those that "
+        "stream from the sink, or the backfilled query if it cannot be recomputed exactly.",
+    )
 
 
 def backfill_assets(pipelines: Sequence[Deployed], starts: DataStarts | None = None) -> list[dg.AssetsDefinition]:
@@ -146,7 +151,9 @@ def run_backfill(
         on_asked=lambda request: log.info(f"Sent request {request} to the driver of {pipeline}."),
         published=True,
         await_driver=await_driver,
-        options=BackfillOptions(current_tables=config.current_tables),
+        options=BackfillOptions(
+            current_tables=config.current_tables, allow_differences=tuple(config.allow_differences)
+        ),
     )
     counts = ", ".join(f"{name} {count}" for name, count in done.shown_counts.items())
     log.info(f"{query.name}, {done.period_from} to {done.period_to}: {counts}.")

@@ -55,6 +55,7 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
     """
     # Loading the definitions must not import the Kafka and RocksDB libraries.
     from ops.actions.backfill import PipelineStopped
+    from ops.actions.backfill_readers import allowed_by
 
     with as_dagster_failure(), current(settings_now()) as registry:
         pipeline = deployed(registry.pipeline(config.pipeline))
@@ -65,12 +66,17 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
         if schedule is None:
             hint = f"set one with `rollforward schedule {pipeline.name} --cron ... --lookback ...`"
             raise InvalidInput("pipeline has no backfill schedule", pipeline=pipeline.name, hint=hint)
-        for warning in schedule.warnings(pipeline.backfills.values()):
+        allowed, unknown = allowed_by(schedule, registry.pipelines(), pipeline.name)
+        for warning in (*schedule.warnings(pipeline.backfills.values(), pipeline.name), *unknown):
             context.log.warning(warning)
         at_ms = int((config.at or time.time()) * 1000)
-        config = config.model_copy(update={"current_tables": config.current_tables or schedule.current_tables})
+        accepted = {
+            "current_tables": config.current_tables or schedule.current_tables,
+            "allow_differences": [*config.allow_differences, *allowed],
+        }
+        config = config.model_copy(update=accepted)
         failures = []
-        for query in schedule.select(pipeline.backfills.values()):
+        for query in schedule.select(pipeline.backfills.values(), pipeline.name):
             try:
                 _backfill(context, registry, pipeline, query, schedule.period(query, at_ms), config)
             except PipelineStopped as error:

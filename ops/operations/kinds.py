@@ -128,6 +128,7 @@ class BackfillIn(OperationIn):
     into: str = ""
     time_column: str = ""
     current_tables: bool = False
+    allow_differences: list[str] = Field([], description="Each as [PIPELINE.]QUERY.")
     timeout_s: float = Field(3600.0, ge=1, le=7 * 86_400, description="How long to wait for each query.")
 
     def check(self, registry: Registry, row: PipelineDefinition) -> None:
@@ -147,7 +148,7 @@ class BackfillIn(OperationIn):
             # A server that continues the operation derives the same id, and so joins the driver's work.
             request_id = uuid.uuid5(uuid.UUID(work.id), plan.name).hex
             try:
-                done.append(run(plan, on_progress=work.on_progress, request_id=request_id))
+                done.append(run(plan, on_progress=work.on_progress, request_id=request_id, settings=work.settings))
             except InvalidInput as error:
                 failures.append(error)
         if len(failures) > 1:
@@ -169,7 +170,7 @@ class BackfillIn(OperationIn):
 
     @property
     def _options(self) -> BackfillOptions:
-        return BackfillOptions(self.into, self.time_column, self.current_tables)
+        return BackfillOptions(self.into, self.time_column, self.current_tables, tuple(self.allow_differences))
 
     def _plans(self, registry: Registry, row: PipelineDefinition) -> list[BackfillPlan]:
         return backfill.periods_of(registry, row.name, self.query, self._options, every=self.all)

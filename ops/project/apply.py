@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
+from ops.actions.backfill_readers import reader_warnings
 from ops.actions.earliest import check_start
 from ops.actions.replace import current_body, is_switching, sql_file_changes, switch_driver
 from ops.machine.environment import Progress
@@ -64,6 +65,8 @@ def apply_entry(
         check_start(row, settings, registry)
     if backfill is None:
         changed |= execute(schedule_backfill(name, None), settings).changed
+    for warning in reader_warnings(registry, name, settings) if changed else ():
+        on_progress(name, warning)
     if before is not None and replace and (row.revision != before.revision or is_switching(registry, row)):
         switch_driver(settings, registry, before, on_progress)
     # A script with a schedule first runs at its first tick.
@@ -101,6 +104,8 @@ def replace_entry(
         row, changed = deploy(sql, name, settings, registry, replaces=True)
         for warning in _sql_warnings(sql, row, settings, registry) if changed else ():
             on_progress(name, warning)
+    for warning in reader_warnings(registry, name, settings):
+        on_progress(name, warning)
     switch_driver(settings, registry, before, on_progress)
     return changes
 

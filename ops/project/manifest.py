@@ -49,6 +49,7 @@ class Backfill(Schedule):
     lookback: str
     queries: list[str] = []
     current_tables: bool = False
+    allow_differences: list[str] = []
 
 
 class Entry(_Table):
@@ -86,7 +87,7 @@ class Entry(_Table):
         if (given := self.backfill) is None:
             return None
         fields = given.cron, given.lookback, given.timezone, given.queries
-        return parse_schedule(*fields, current_tables=given.current_tables)
+        return parse_schedule(*fields, current_tables=given.current_tables, allow_differences=given.allow_differences)
 
     def start_schedule(self) -> dict[str, str] | None:
         """The validated start schedule in the metastore's format, or None. Raises `InvalidInput`."""

@@ -40,11 +40,16 @@ class Counts(ComparisonCounts):
     """What a general backfill found. `state` counts the corrected entries of open state, and `slices` its pages.
 
     `unreplaced` counts the rows that it removes from a script's sink without adding one for the same second.
+    `warnings` say what can differ from a run without the backfill.
     """
 
     state: int = 0
     slices: int = 1
     unreplaced: int = 0
+    warnings: tuple[str, ...] = ()
+
+    def to_json(self) -> dict[str, int]:
+        return {name: count for name, count in super().to_json().items() if name != "warnings"}
 
 
 @dataclass(frozen=True)

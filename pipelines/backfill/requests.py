@@ -21,7 +21,7 @@ committed the batch, it is replanned under the same number without the backfill.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -92,11 +92,14 @@ class BackfillRequests:
 
         self._asked(release)
 
-    def done(self, part: Recompute, batch: int | None, compared: ComparisonCounts) -> None:
+    def done(
+        self, part: Recompute, batch: int | None, compared: ComparisonCounts, warnings: Sequence[str] = ()
+    ) -> None:
         """Record in the database that a backfill slice is committed as `batch`, which is None for a dry run."""
         reach("driver.slice-done")
         bounds = {"from_ms": part.from_ms, "to_ms": part.to_ms}
-        self._asked(lambda: self.rows.slice_done(part.request, **bounds, batch=batch, counts=compared.to_json()))
+        counts = compared.to_json()
+        self._asked(lambda: self.rows.slice_done(part.request, **bounds, batch=batch, counts=counts, warnings=warnings))
         reach("driver.slice-recorded")
 
     def failed(self, request: str, error: str) -> None:

@@ -145,7 +145,7 @@ class BackfillSteps:
                 corrections = None if asked.dry_run else corrections
         except StopIteration as stop:
             self._first.log.info("backfill computed", request=asked.id, **stop.value.to_json())
-            self.requests.done(whole, None if asked.dry_run else begun.batch, stop.value)
+            self.requests.done(whole, None if asked.dry_run else begun.batch, stop.value, stop.value.warnings)
             self.close()
             return []
         runs = self._lockstep.run_corrections(whole, corrections) if corrections else []

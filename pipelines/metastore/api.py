@@ -84,10 +84,18 @@ class ScheduleIn(BaseModel):
     timezone: str = Field("UTC", description="IANA time zone of the cron expression")
     queries: list[str] = Field([], description="queries to recompute; empty means all that can be backfilled in place")
     current_tables: bool = Field(False, description="join with today's rows of a table whose history is gone")
+    allow_differences: list[str] = Field([], description="[PIPELINE.]QUERY whose results a backfill may leave inexact")
 
     def parsed(self) -> BackfillSchedule:
         """Validate this request body and convert it to a `BackfillSchedule`. Raises `InvalidInput`."""
-        return parse_schedule(self.cron, self.lookback, self.timezone, self.queries, current_tables=self.current_tables)
+        return parse_schedule(
+            self.cron,
+            self.lookback,
+            self.timezone,
+            self.queries,
+            current_tables=self.current_tables,
+            allow_differences=self.allow_differences,
+        )
 
 
 class StatementIn(BaseModel):

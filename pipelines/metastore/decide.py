@@ -104,7 +104,7 @@ def _job(statement: Statement, job: Job, snapshot: Definitions, resources: Exter
     if schedule is not None:
         # The deployed script may have started more queries than a deploy sees.
         deployed = None if statement.replaces else (find_body(snapshot, pipeline) or empty_body()).get("script")
-        schedule.select((backfill_plans((), deployed) | backfill_plans((), job.script)).values())
+        schedule.select((backfill_plans((), deployed) | backfill_plans((), job.script)).values(), pipeline)
     accepted = decide_job(statement, job, snapshot, resources)
     if schedule is None or (wanted := with_schedule(desired, schedule)) == desired:
         return accepted

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -38,7 +39,8 @@ from pipelines.metastore.database import Base
 from pipelines.metastore.standing_warnings import StandingWarnings
 
 ASKED, RUNNING, DONE, FAILED, WITHDRAWN = "asked", "running", "done", "failed", "withdrawn"
-_TAKEN, _OPTIONS, _LETTERS_END = "taken", "options", "letters_end"
+# The fields of a `report` that are no counts.
+_TAKEN, _OPTIONS, _LETTERS_END, _WARNINGS = _NOT_COUNTS = ("taken", "options", "letters_end", "warnings")
 # The counts of results that a backfill has to leave as they are.
 _UNCORRECTED = ("expired", "ambiguous")
 _FINISHED_KEPT_S = 30 * 86_400
@@ -83,7 +85,12 @@ class RecomputeRow(Base):
     @property
     def counts(self) -> dict[str, int]:
         """What the backfill's finished time slices found when they compared recomputed and current results, as counts."""
-        return {name: count for name, count in self.report.items() if name not in (_TAKEN, _OPTIONS, _LETTERS_END)}
+        return {name: count for name, count in self.report.items() if name not in _NOT_COUNTS}
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """What the driver has to tell the user about the finished backfill."""
+        return tuple(self.report.get(_WARNINGS, ()))
 
     @property
     def options(self) -> dict[str, Any]:
@@ -180,7 +187,16 @@ class Recomputes:
         before = (ASKED, RUNNING) if row is not None and row.dry_run else (ASKED,)
         return self._move(request, before, state=WITHDRAWN, finished_at=time.time())
 
-    def slice_done(self, request: str, *, from_ms: int, to_ms: int, batch: int | None, counts: dict[str, int]) -> None:
+    def slice_done(
+        self,
+        request: str,
+        *,
+        from_ms: int,
+        to_ms: int,
+        batch: int | None,
+        counts: dict[str, int],
+        warnings: Sequence[str] = (),
+    ) -> None:
         """Record a backfill's finished time slice; the last one completes the request.
 
         Warnings about that slice end. A slice that is reported twice counts once.
@@ -189,9 +205,10 @@ class Recomputes:
         if row is None or row.next_ms != from_ms:
             return
         before = row.counts
-        report = {name: before.get(name, 0) + count for name, count in {"slices": 1, **counts}.items()}
+        report: dict[str, Any] = {name: before.get(name, 0) + count for name, count in {"slices": 1, **counts}.items()}
         report["tasks"] = max(before.get("tasks", 0), counts.get("tasks", 0))
         report |= {name: value for name, value in row.report.items() if name in (_OPTIONS, _LETTERS_END)}
+        report |= {_WARNINGS: list(warnings)} if warnings else {}
         changed: dict[str, Any] = {"done_until_ms": to_ms, "batch": batch, "report": report}
         if to_ms >= row.to_ms:
             changed |= {"state": DONE, "finished_at": time.time()}

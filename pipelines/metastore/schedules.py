@@ -4,8 +4,8 @@ The schedule is the `backfill` field of the pipeline's `desired` definition in t
 
     {"cron": "0 2 * * *", "timezone": "Europe/Berlin", "lookback_hours": 72, "queries": ["hourly"]}
 
-It also has `"current_tables": true` if that is set. It is not part of the plan, so changing it affects neither the
-state nor a running driver.
+It also has `"current_tables": true` and a list `"allow_differences"` if those are set. It is not part of the plan, so
+changing it affects neither the state nor a running driver.
 """
 
 from __future__ import annotations
@@ -19,12 +19,19 @@ from zoneinfo import available_timezones
 
 from pipelines.metastore.cron import normalized_cron
 from pipelines.plan import Query
-from pipelines.plan.backfills import BackfillOptions, BackfillPlan, as_backfill_plan, chosen_backfills
+from pipelines.plan.backfills import (
+    BackfillOptions,
+    BackfillPlan,
+    allowing_differences,
+    as_backfill_plan,
+    chosen_backfills,
+)
 from pipelines.plan.periods import HOUR_MS
 from statestore.errors import InvalidInput
 
 FIELD = "backfill"
 LOOKBACK_DAYS_MAX = 366
+_NAME_LENGTH_MAX = 300
 _LOOKBACK = re.compile(r"\s*(?P<count>\d{1,6})\s*(?P<unit>h|hours?|d|days?|w|weeks?)\s*", re.IGNORECASE | re.ASCII)
 _HOURS = {"h": 1, "d": 24, "w": 7 * 24}
 
@@ -34,7 +41,7 @@ class BackfillSchedule:
     """A validated schedule; build one with `parse_schedule`.
 
     Empty `queries` means the default of `chosen_backfills`. `current_tables` accepts today's rows of a joined table whose
-    history is gone.
+    history is gone. `allow_differences` has the values of that option as they were given. Each run looks them up.
     """
 
     cron: str
@@ -42,6 +49,7 @@ class BackfillSchedule:
     lookback_hours: int
     queries: tuple[str, ...] = ()
     current_tables: bool = False
+    allow_differences: tuple[str, ...] = ()
 
     @property
     def lookback(self) -> str:
@@ -52,6 +60,8 @@ class BackfillSchedule:
     def describe(self, unnamed: str = "the default queries") -> str:
         """Describe the backfill schedule in one line for users. `unnamed` stands for the queries if it names none."""
         what = (", ".join(self.queries) or unnamed) + (", accepting today's tables" if self.current_tables else "")
+        if self.allow_differences:
+            what += f", allowing differences in {', '.join(self.allow_differences)}"
         return f"at '{self.cron}' ({self.timezone}), recompute the last {self.lookback} of {what}"
 
     def to_json(self) -> dict[str, Any]:
@@ -63,12 +73,14 @@ class BackfillSchedule:
         return self._fields(lookback_hours=self.lookback_hours)
 
     def _fields(self, **lookback: object) -> dict[str, Any]:
-        accepted = {"current_tables": True} if self.current_tables else {}
+        optional = {"current_tables": self.current_tables, "allow_differences": list(self.allow_differences)}
+        accepted = {name: value for name, value in optional.items() if value}
         return {"cron": self.cron, "timezone": self.timezone, **lookback, "queries": list(self.queries), **accepted}
 
-    def select(self, queries: Iterable[BackfillPlan | Query]) -> list[BackfillPlan]:
+    def select(self, queries: Iterable[BackfillPlan | Query], pipeline: str = "") -> list[BackfillPlan]:
         """The pipeline's queries that this schedule recomputes. Raises `InvalidInput` for an unsuitable one."""
         plans = {plan.name: plan for plan in map(as_backfill_plan, queries)}
+        plans = allowing_differences(plans, pipeline, self.allow_differences)
         return chosen_backfills(plans, self.queries, BackfillOptions(current_tables=self.current_tables))
 
     def period(self, query: BackfillPlan | Query, at_ms: int) -> tuple[int, int]:
@@ -80,16 +92,19 @@ class BackfillSchedule:
         from_ms = at_ms - self.lookback_hours * HOUR_MS
         return from_ms // unit_ms * unit_ms, -(-at_ms // unit_ms) * unit_ms
 
-    def warnings(self, queries: Iterable[BackfillPlan | Query]) -> list[str]:
+    def warnings(self, queries: Iterable[BackfillPlan | Query], pipeline: str = "") -> list[str]:
         """Warnings about queries that keep their windows too briefly, need `current_tables`, or are left out by default."""
         known = list(map(as_backfill_plan, queries))
-        plans = self.select(known)
+        plans = self.select(known, pipeline)
+        names = {plan.name for plan in plans}
         missed = [
             f"Backfills of {plan.name} will fail, because it joins a static table. Give the schedule --current-tables."
             for plan in plans
             if plan.needs_current_tables and not self.current_tables
         ]
-        if not self.queries and (others := [plan.name for plan in known if plan.is_in_place and plan not in plans]):
+        if not self.queries and (
+            others := [plan.name for plan in known if plan.is_in_place and plan.name not in names]
+        ):
             missed.append(
                 f"The schedule leaves out {', '.join(others)}, because it names no query and the pipeline has plain "
                 "aggregations. Name each query that it should backfill."
@@ -103,13 +118,22 @@ class BackfillSchedule:
 
 
 def parse_schedule(
-    cron: str, lookback: str, timezone: str = "UTC", queries: Iterable[str] = (), *, current_tables: bool = False
+    cron: str,
+    lookback: str,
+    timezone: str = "UTC",
+    queries: Iterable[str] = (),
+    *,
+    current_tables: bool = False,
+    allow_differences: Iterable[str] = (),
 ) -> BackfillSchedule:
     """A schedule from user input. Raises `InvalidInput`. Query names are checked when the schedule is stored."""
     if timezone not in _timezones():
         raise InvalidInput("unknown time zone", timezone=timezone[:80], hint="use an IANA name such as Europe/Berlin")
     names = tuple(sorted({name.lower() for name in queries}))
-    return BackfillSchedule(normalized_cron(cron), timezone, _hours(lookback), names, current_tables)
+    allowed = tuple(sorted(set(allow_differences)))
+    if not all(name.strip() and name.isprintable() and len(name) <= _NAME_LENGTH_MAX for name in allowed):
+        raise InvalidInput("invalid name in allow_differences", hint="write each as QUERY or PIPELINE.QUERY")
+    return BackfillSchedule(normalized_cron(cron), timezone, _hours(lookback), names, current_tables, allowed)
 
 
 def schedule_of(desired: Mapping[str, Any] | None) -> BackfillSchedule | None:
@@ -118,8 +142,14 @@ def schedule_of(desired: Mapping[str, Any] | None) -> BackfillSchedule | None:
     if stored is None:
         return None
     try:
-        lookback, accepted = f"{stored['lookback_hours']}h", stored.get("current_tables") is True
-        return parse_schedule(stored["cron"], lookback, stored["timezone"], stored["queries"], current_tables=accepted)
+        return parse_schedule(
+            stored["cron"],
+            f"{stored['lookback_hours']}h",
+            stored["timezone"],
+            stored["queries"],
+            current_tables=stored.get("current_tables") is True,
+            allow_differences=stored.get("allow_differences", ()),
+        )
     except (KeyError, TypeError, AttributeError) as error:
         hint = "set it again with `rollforward schedule`"
         raise InvalidInput("stored backfill schedule is damaged", error=repr(error), hint=hint) from error

@@ -412,7 +412,7 @@ def _set_desired_state(pipeline: str, state: str, snapshot: Definitions) -> Acce
 def _schedule(statement: Statement, snapshot: Definitions) -> Accepted:
     """Set or remove the backfill schedule of a deployed pipeline."""
     if statement.backfill is not None:
-        statement.backfill.select(planned_backfills(deployed_body(snapshot, statement.pipeline)))
+        statement.backfill.select(planned_backfills(deployed_body(snapshot, statement.pipeline)), statement.pipeline)
     now = snapshot.get(DESIRED, statement.pipeline) or {"state": STOPPED}
     wanted = with_schedule(now, statement.backfill)
     return Accepted(() if wanted == now else (put(DESIRED, statement.pipeline, wanted),))

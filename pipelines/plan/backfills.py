@@ -37,15 +37,28 @@ class BackfillOptions:
     destination: where to write the range's rows, in place of the query's own sink.
     time_column: the result's column that the range applies to.
     current_tables: join with today's rows of a table whose history is gone.
+    allow_differences: queries, as "pipeline.query", whose results may differ from those of a run without the backfill.
+        Each is the backfilled query, or one that streams from its sink.
     """
 
     destination: str = ""
     time_column: str = ""
     current_tables: bool = False
+    allow_differences: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        # A stored request has a list.
+        object.__setattr__(self, "allow_differences", tuple(self.allow_differences))
+
+    @property
+    def selects_all(self) -> bool:
+        """Whether the options imply `--all`. Naming a reader must not make a backfill change more results."""
+        return bool(self.destination or self.time_column or self.current_tables)
 
     def to_json(self) -> dict[str, Any]:
         """The options that are set."""
-        return {name: value for name, value in asdict(self).items() if value}
+        fields = asdict(self) | {"allow_differences": list(self.allow_differences)}
+        return {name: value for name, value in fields.items() if value}
 
 
 @dataclass(frozen=True)
@@ -199,6 +212,15 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     return replace(plan, reads=BackfillReads(dict.fromkeys(record["topics"], 0 if plan.by_timestamps else None)))
 
 
+def allowing_differences(
+    plans: Mapping[str, BackfillPlan], pipeline: str, allowed: Iterable[str]
+) -> dict[str, BackfillPlan]:
+    """The plans of a pipeline's queries, given the values of `--allow-differences`."""
+    known = {name: plan.query_name for name, plan in plans.items()}
+    own = {find_query(each.removeprefix(f"{pipeline}."), known) for each in allowed}
+    return {name: replace(plan, needs_current_tables=False) if name in own else plan for name, plan in plans.items()}
+
+
 def chosen_backfills(
     plans: Mapping[str, BackfillPlan],
     names: Sequence[str] = (),
@@ -208,7 +230,7 @@ def chosen_backfills(
 ) -> list[BackfillPlan]:
     """Select the queries to backfill: the named ones, or without names all that can be with these options.
 
-    Without names, options and `every`, a pipeline that has plain aggregations gets only those. Commands and schedules
+    Without names, `every` and options that imply it, a pipeline that has plain aggregations gets only those. Commands and schedules
     that were written when no other query could be backfilled must not begin to change other results, or to fail on them.
 
     Raises `InvalidInput` for an unknown name, for a named query that cannot be backfilled, and if none can.
@@ -225,7 +247,7 @@ def chosen_backfills(
         if (plan.method in (RANGE, FUNCTION, DESTINATION) if options.destination else plan.is_schedulable)
         or (plan.needs_time_column and options.time_column)
     )
-    plain = [] if every or options != BackfillOptions() else [plan for plan in plans.values() if plan.is_plain]
+    plain = [] if every or options.selects_all else [plan for plan in plans.values() if plan.is_plain]
     found = [plans[name] for name in names] or plain or list(able)
     for plan in found or list(plans.values())[:1]:
         plan.require(options)

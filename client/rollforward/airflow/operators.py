@@ -130,6 +130,7 @@ class RollforwardBackfillOperator(_OperationOperator):
         into: str = "",
         time_column: str = "",
         current_tables: bool = False,
+        allow_differences: Sequence[str] = (),
         timeout_s: float = 3600,
         **kwargs: Any,
     ) -> None:
@@ -147,6 +148,9 @@ class RollforwardBackfillOperator(_OperationOperator):
             "current_tables": current_tables,
             "timeout_s": timeout_s,
         }
+        if allow_differences:
+            # A server before 0.8.0 rejects the field.
+            self.options["allow_differences"] = allow_differences
 
     def request(self, context: Context) -> dict[str, Any]:
         start, end = (at.isoformat() for at in self._range(context))

@@ -149,7 +149,8 @@ class SparkBackfills:
                 except StopIteration as stop:
                     self._fence()
                     self._log.info("backfill computed", request=asked.id, **stop.value.to_json())
-                    self._requests.done(Recompute(asked.id, asked.next_ms, asked.to_ms, ()), None, stop.value)
+                    whole = Recompute(asked.id, asked.next_ms, asked.to_ms, ())
+                    self._requests.done(whole, None, stop.value, stop.value.warnings)
                     return None
                 for correct in (corrections or {}).values():
                     correct(cast(AttemptContext, output))

@@ -6,6 +6,8 @@
 
 Before each slice the scratch run catches up with the live query, which then stands still until the slice is committed.
 So the slice holds the rows of exactly those records that the live query has delivered.
+
+If a query that streams from the sink can only take new rows, all slices are compared before step 2, and again in step 3.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
@@ -26,6 +29,7 @@ from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery, analysed
 from pipelines.backfill.scripts.appends import DELTA, JDBC, Append
 from pipelines.backfill.scripts.boundaries import Boundaries
 from pipelines.backfill.scripts.delta import DeltaSink
+from pipelines.backfill.scripts.downstream import Downstream
 from pipelines.backfill.scripts.files import FileSink
 from pipelines.backfill.scripts.jdbc import JdbcSink
 from pipelines.backfill.scripts.keyed import Keyed
@@ -81,15 +85,16 @@ def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, 
         RemovedResults.of(query, found).require_none_from(request.from_ms // 1000)
     # A backfill in place leaves out some dead letters, so it has an index of its own.
     times = SourceTimes(live, found.trace, found.traced, (found.plan.time_column, bool(options.destination)))
+    downstream = Downstream(query, found, around, request)
     with closing(scratch_database(live.folder)) as database:
         if found.time is None or found.plan.method == FUNCTION:
-            return (yield from FunctionBackfill(query, around, request, live, found, times, database).run())
-        backfill = _Backfill(query, around, request, live, found, found.time, times, database)
-        if found.keyed is not None:
-            counts = yield from backfill.keys(found.keyed)
+            downstream.check_function()
+            counts = yield from FunctionBackfill(query, around, request, live, found, times, database).run()
         else:
-            counts = yield from backfill.rows(parse_destination(options.destination) if options.destination else None)
-        return Counts(live.stages[0].tasks, **counts)
+            counts = yield from _Backfill(
+                query, around, request, live, found, found.time, times, database, downstream
+            ).run()
+    return replace(counts, warnings=(*counts.warnings, *downstream.warnings(counts)))
 
 
 class _Backfill:
@@ -103,11 +108,21 @@ class _Backfill:
         time: TimeColumn,
         times: SourceTimes,
         database: Database,
+        downstream: Downstream,
     ) -> None:
         self._query, self._around, self._request, self._live = query, around, request, live
         self._found, self._time, self._times, self._database = found, time, times, database
         self._seconds = range(request.from_ms // 1000, request.to_ms // 1000)
-        self._owner = f"{query.pipeline}/{query.name}"
+        self._owner, self._downstream = f"{query.pipeline}/{query.name}", downstream
+
+    def run(self) -> Steps:
+        """Correct the range. Raises `InvalidInput`."""
+        destination = self._request.options.destination
+        if self._found.keyed is not None:
+            counts = yield from self.keys(self._found.keyed)
+        else:
+            counts = yield from self.rows(parse_destination(destination) if destination else None)
+        return Counts(self._live.stages[0].tasks, warnings=(), **counts)
 
     def _widen(self, boundaries: Boundaries) -> None:
         self._seconds = seconds = boundaries.around(self._seconds)
@@ -171,6 +186,12 @@ class _Backfill:
         if self._times.index.earliest_s in (None, NEVER):
             spool.require_times()
         self._report(scratch, spool.earliest_s)
+        slices, dry_run = (
+            partial(self._slices, spool, scratch, session, is_live=destination is None),
+            self._request.dry_run,
+        )
+        if not (dry_run or isinstance(sink, AppendedResults)) and self._downstream.needs_appends:
+            yield from slices(sink, dry_run=True)
         if destination is None:
             assert self._found.trace is not None
             counts["state"] = yield from OpenState(live, scratch, time, self._seconds).reconcile(
@@ -183,14 +204,14 @@ class _Backfill:
                 yield None
             counts.update((yield from sink.reconcile(lambda: None)))
         else:
-            counts.update((yield from self._slices(sink, spool, scratch, session, is_live=destination is None)))
+            counts.update((yield from slices(sink, dry_run=dry_run)))
         counts["records"] = scratch.shadow.records
         return counts
 
     def _slices(
-        self, sink: Sink, spool: Spool, scratch: Recomputation, session: SparkSession, *, is_live: bool
+        self, spool: Spool, scratch: Recomputation, session: SparkSession, sink: Sink, *, is_live: bool, dry_run: bool
     ) -> Counted:
-        around, dry_run, counts = self._around, self._request.dry_run, Counter[str]()
+        around, counts = self._around, Counter[str]()
         compared = [name for at, name in enumerate(self._query.frame.columns) if at not in self._found.volatile]
         boundaries = Boundaries(session, self._time, sink.as_stored, sink.margin_s)
         # A destination has the rows of earlier backfills.
@@ -204,11 +225,15 @@ class _Backfill:
                     scratch.shadow.catch_up()
                 earliest_s = spool.earliest_s if is_live and scratch.is_whole else None
                 part = Slice(seconds, self._time, compared, dry_run, earliest_s, around.fence, require_removable)
+                if not dry_run:
+                    part = replace(part, before_removal=self._downstream.check_removal)
                 wanted = stack.enter_context(spool.frame(range(seconds.start - sink.margin_s, seconds.stop)))
                 with jvm.active(session):
                     found = sink.replace(wanted, part)
             counts.update(found, slices=1)
-            yield {} if found["added"] or found["removed"] else None
+            yield {} if not dry_run and (found["added"] or found["removed"]) else None
+        if dry_run:
+            self._downstream.check_comparison(counts["removed"])
         return counts
 
     def _sink(self, session: SparkSession, destination: Destination | None) -> Sink:

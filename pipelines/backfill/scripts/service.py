@@ -181,6 +181,7 @@ class ScriptBackfills:
             partial(rows.sending, request.id),
             rows.unfinished_from(query.pipeline, query.name, since=self._row.deployed_at),
             partial(rows.forget_unfinished, query.pipeline, query.name),
+            pipelines=self._registry.pipelines,
         )
         return script_backfill(replace(query, script=script, planned=planned), around, request, live)
 

@@ -29,6 +29,7 @@ class Slice:
     earliest_s: the time of the query's earliest result, if that is known.
     fence: raises `Fenced` if another driver has taken over.
     require_removable: gets the time of the oldest surplus row, and raises `InvalidInput` if that must stay.
+    before_removal: raises `InvalidInput` if the sink may only get new rows.
     """
 
     seconds: range
@@ -38,6 +39,7 @@ class Slice:
     earliest_s: int | None = None
     fence: Callable[[], None] = lambda: None
     require_removable: Callable[[int], None] = lambda _time_s: None
+    before_removal: Callable[[], None] = lambda: None
 
     @property
     def condition(self) -> str:
@@ -112,6 +114,7 @@ class Difference:
         if self.removed:
             part.require_removable(found["oldest"])
             require_recomputable(found["oldest"], part.earliest_s)
+            part.before_removal()
 
     @property
     def missing(self) -> DataFrame:

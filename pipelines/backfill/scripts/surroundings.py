@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from pipelines.backfill.scripts.appenders import Appender
+from pipelines.metastore.registry import PipelineDefinition
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,7 @@ class Surroundings:
     on_sending: gets the number of rows sent before a call with older rows, and returns whether no attempt got so far.
     unfinished_ms: the start of the earliest backfill that failed while it sent a stateless query's rows to the function.
     forget_unfinished: called once those need no repair, or cannot get one.
+    pipelines: lists all deployed pipelines.
     """
 
     time_columns: Sequence[str]
@@ -38,3 +40,4 @@ class Surroundings:
     on_sending: Callable[[int], bool] = lambda _rows: True
     unfinished_ms: int | None = None
     forget_unfinished: Callable[[], None] = lambda: None
+    pipelines: Callable[[], Sequence[PipelineDefinition]] = tuple

@@ -5,14 +5,13 @@ A table is identified by its location, because each script has its own names for
 
 from __future__ import annotations
 
-import posixpath
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.config.locations import URL, normalized_location
 from pipelines.config.settings import Settings
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.local_paths import written_location
@@ -24,7 +23,6 @@ from pipelines.scripts.deployment.definition import CHANGE_FEED, CHANGE_OPTIONS,
 from pipelines.spark.errors import CALL_ERRORS
 
 log = structlog.get_logger()
-_URL = re.compile(r"([a-zA-Z][\w+.-]*):(?://([^/]*))?(.*)", re.DOTALL)
 _KAFKA_KINDS = (SourceKind.SUBSCRIBE, SourceKind.ASSIGN, SourceKind.PATTERN)
 _LIMITS = {
     *("maxfilespertrigger", "maxbytespertrigger"),
@@ -91,16 +89,10 @@ def location_of(session: SparkSession, format_name: str, path: str, table: str |
     """The URL of a folder or a table in one spelling; empty if it has none, or if its catalog does not answer."""
     try:
         location = written_location(session, format_name, path, table)
-        if location and not _URL.match(location):
+        if location and not URL.match(location):
             location = Folder(session, location).url()
     except CALL_ERRORS as error:
         # Spark reports the cause if it affects the query. The message may hold a secret.
         log.warning("cannot locate a table, so its lineage is unknown", kind=type(error).__name__)
         return ""
-    if (url := _URL.match(location)) is None:
-        return ""
-    scheme = re.sub(r"^s3[an]$", "s3", url[1].lower())
-    # A login has a colon. Azure's `container@account` has none.
-    host = re.sub(r".*:.*@", "", url[2] or "")
-    folder = posixpath.normpath("/" + url[3].lstrip("/"))
-    return f"{scheme}://{host}{folder.rstrip('/')}"
+    return normalized_location(location)

@@ -1,0 +1,92 @@
+"""The deployed queries that stream from a backfill's sink, and what happens to them if it removes or rewrites rows."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.scripts.deployment.definition import CHANGE_FEED, IGNORE_CHANGES, SKIP_CHANGES
+from pipelines.scripts.deployment.lineage import overlaps, stream_readers
+from statestore.errors import InvalidInput
+
+_UNREPORTED = "unreported"
+_EFFECTS = {
+    "": "stops at the change, or keeps the old rows and gets others twice, until it starts with a new checkpoint",
+    SKIP_CHANGES: f"misses the correction, because it sets {SKIP_CHANGES}",
+    IGNORE_CHANGES: f"keeps the old rows and gets unchanged ones twice, because it sets {IGNORE_CHANGES}",
+    CHANGE_FEED: f"sees deletions and new rows, possibly also of unchanged rows, because it sets {CHANGE_FEED}",
+    _UNREPORTED: (
+        f"stops at the change, unless it sets {SKIP_CHANGES} and misses it, or {CHANGE_FEED} and sees it "
+        "(its driver has not yet reported its options)"
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Reader:
+    """The query `name`, as "pipeline.query", streams from a sink. `option` is the one by which it takes changed rows."""
+
+    name: str
+    option: str
+
+    @property
+    def pipeline(self) -> str:
+        """The name of its pipeline."""
+        return self.name.partition(".")[0]
+
+    @property
+    def needs_appends(self) -> bool:
+        """Whether it is known to be right only while the sink gets nothing but new rows."""
+        return not self.option
+
+    @property
+    def effect(self) -> str:
+        """A sentence that says what happens to it when rows are removed or rewritten."""
+        return f"{self.name} streams from the sink, and {_EFFECTS[self.option]}."
+
+
+def readers_of(rows: Iterable[PipelineDefinition], location: str, *, is_delta: bool) -> Iterator[Reader]:
+    """The readers of the sink at `location`. A query that reads it with different options is listed for each."""
+    for query in stream_readers(rows, location) if location else ():
+        reported = [option for table, option in query.record.change_options if overlaps(table, location)]
+        # A stream from files has no option that could help it.
+        for option in dict.fromkeys(reported or [_UNREPORTED if is_delta else ""]):
+            yield Reader(query.name, option)
+
+
+@dataclass(frozen=True)
+class SinkReaders:
+    """The readers of one backfill's sink. `allowed` are the queries that `--allow-differences` names."""
+
+    readers: Sequence[Reader] = ()
+    allowed: Collection[str] = ()
+
+    @property
+    def protected(self) -> list[str]:
+        """The names of the readers because of which the backfill may only add rows."""
+        return sorted({each.name for each in self.readers if each.needs_appends and each.name not in self.allowed})
+
+    def require_none_protected(self, change: str) -> None:
+        """Raise `InvalidInput` if the backfill may only add rows. `change` says what else it would do."""
+        if names := self.protected:
+            flags = " ".join(f"--allow-differences {name}" for name in names)
+            raise InvalidInput(
+                f"{change}, and queries that stream from the sink would stop or get rows twice",
+                readers=", ".join(names),
+                hint=f"add {flags}, and afterwards give each of these queries a new checkpoint and an empty sink",
+            )
+
+    def warnings(self, change: str) -> tuple[str, ...]:
+        """A warning for each reader. `change` is a sentence that says what the backfill does to the sink's rows."""
+        return tuple(f"{change} {each.effect}" for each in self.readers)
+
+
+def would_rewrite(rows: int) -> str:
+    """The `change` of a rejected backfill that has found this many wrong rows."""
+    return f"the backfill would remove or rewrite {rows:,} row{'' if rows == 1 else 's'}"
+
+
+def rewrites(query: str, *, dry_run: bool) -> str:
+    """The `change` of a backfill that goes on although it has found wrong rows."""
+    return f"The backfill of {query} {'would remove or rewrite' if dry_run else 'removed or rewrote'} rows."

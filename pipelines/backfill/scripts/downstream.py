@@ -1,0 +1,71 @@
+"""Keeps the backfill of a script's query from breaking the queries that stream from what it writes."""
+
+from __future__ import annotations
+
+from pipelines.backfill.live import Counts, Request, SentCounts
+from pipelines.backfill.readers import SinkReaders, readers_of, rewrites, would_rewrite
+from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
+from pipelines.backfill.scripts.appends import DELTA, JDBC
+from pipelines.backfill.scripts.surroundings import Surroundings
+from pipelines.plan.backfills import FUNCTION
+from pipelines.plan.destinations import TOPIC, parse_destination
+from pipelines.scripts.compiler.lineage import location_of, target_location
+
+
+class Downstream:
+    """The readers of one backfill's sink. They are looked up at each call, because one may be deployed meanwhile."""
+
+    def __init__(self, query: ScriptQuery, found: Analysis, around: Surroundings, request: Request) -> None:
+        self._query, self._around, self._request = query.name, around, request
+        self._sinks = _written(query, found, request.options.destination)
+
+    def _readers(self) -> SinkReaders:
+        rows, masked = self._around.pipelines() if self._sinks else (), self._around.masked
+        readers = (
+            reader
+            for location, is_delta in self._sinks
+            for reader in readers_of(rows, masked(location), is_delta=is_delta)
+        )
+        return SinkReaders(list(dict.fromkeys(readers)), self._request.options.allow_differences)
+
+    @property
+    def needs_appends(self) -> bool:
+        """Whether the backfill may only add rows."""
+        return bool(self._readers().protected)
+
+    def check_comparison(self, removed: int) -> None:
+        """After all slices were compared: raise `InvalidInput` if this many rows must not be removed."""
+        if removed:
+            self._readers().require_none_protected(would_rewrite(removed))
+
+    def check_removal(self) -> None:
+        """Before a slice's commit that removes rows: raise `InvalidInput` if it must not."""
+        self._readers().require_none_protected(
+            "the backfill has stopped partway, because it would now have to remove or rewrite rows"
+        )
+
+    def check_function(self) -> None:
+        """Before the first call of the query's function: raise `InvalidInput` unless it may rewrite rows."""
+        self._readers().require_none_protected("the query's function may rewrite the rows that it gets again")
+
+    def warnings(self, counts: Counts) -> tuple[str, ...]:
+        """What a backfill with these counts means for each reader."""
+        if isinstance(counts, SentCounts) and counts.sent:
+            return self._readers().warnings(f"In a backfill, the function of {self._query} may rewrite rows.")
+        if not counts.removed:
+            return ()
+        return self._readers().warnings(rewrites(self._query, dry_run=self._request.dry_run))
+
+
+def _written(query: ScriptQuery, found: Analysis, destination: str) -> list[tuple[str, bool]]:
+    """The location of each table or folder that the backfill writes, and whether it may be a Delta table."""
+    session, append = query.frame.sparkSession, found.append
+    if destination:
+        kind, path = parse_destination(destination)
+        return [] if kind == TOPIC else [(location_of(session, kind, path, None), kind == DELTA)]
+    if found.plan.method == FUNCTION:
+        writes = query.planned.record.writes
+        return [(target_location(session, kind, target), kind != "files") for kind, target, *_ in writes]
+    if append is None or append.format == JDBC:
+        return []
+    return [(location_of(session, append.format, append.option("path"), append.table), append.format == DELTA)]
