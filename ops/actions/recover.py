@@ -10,6 +10,7 @@ from ops.actions import recovery_plans
 from ops.drivers import control
 from ops.machine.environment import Progress
 from pipelines.config.settings import Settings
+from pipelines.metastore.checkpoint_uses import Cause
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 
@@ -48,7 +49,7 @@ def recover(
     since, pid = time.time(), None
     if not _lost(plans):
         # Only after the tasks are known to be recoverable, because Dagster may then start the driver.
-        set_desired_state(pipeline, RUNNING, settings, registry)
+        set_desired_state(pipeline, RUNNING, settings, registry, cause=Cause.RECOVERY)
     before = control.status(registry, pipeline)
     if not _lost(plans):
         if before.needs_recovery:

@@ -173,13 +173,14 @@ def _stop_again(pipeline: str, settings: Settings) -> None:
     """
     from sqlalchemy.exc import SQLAlchemyError
 
+    from pipelines.metastore.checkpoint_uses import Cause
     from pipelines.metastore.embedded import set_desired_state
     from pipelines.metastore.registry import STOPPED
     from statestore.errors import RollforwardError
 
     try:
         with registry_of(settings) as registry:
-            set_desired_state(pipeline, STOPPED, settings, registry)
+            set_desired_state(pipeline, STOPPED, settings, registry, cause=Cause.FINISH)
     except (RollforwardError, SQLAlchemyError, OSError) as error:
         note(f"could not mark pipeline {pipeline} as stopped: {error}; run `rollforward stop {pipeline}`")
 

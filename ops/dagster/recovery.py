@@ -45,6 +45,7 @@ from ops.drivers.restarts import DAGSTER, Restarts
 from ops.drivers.supervision import Observer, Situation
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
+from pipelines.metastore.checkpoint_uses import Cause
 from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, Registry
 from statestore.errors import RollforwardError, Unrecoverable
@@ -196,7 +197,7 @@ def _restart(
         for pid in kill_leftover_servers(fresh):
             log.info(f"Killed store server {pid}, which the dead driver left behind")
         if is_manual:
-            set_desired_state(pipeline, RUNNING, settings, registry)
+            set_desired_state(pipeline, RUNNING, settings, registry, cause=Cause.RECOVERY)
         pid = control.launch(settings, registry, pipeline, timeout_s=watch.timeout_s, on_progress=startup)
     startup.poll()
     return _Launch(pid, startup.plans, time.time(), is_new=pid != fresh.status.pid or bool(startup.plans))

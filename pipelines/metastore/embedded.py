@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from pipelines.config.settings import Settings
+from pipelines.metastore.checkpoint_uses import Cause, after_start, after_stop
 from pipelines.metastore.degraded import Fault
 from pipelines.metastore.foreground_marker import remove_markers
 from pipelines.metastore.projection import Snapshot
@@ -81,8 +82,11 @@ def set_desired_state(
     *,
     for_now: bool = False,
     quickly: bool = False,
+    cause: Cause = Cause.COMMAND,
 ) -> bool:
-    """Set the pipeline's desired state. Returns False, and writes nothing, if it already has that state.
+    """Set the pipeline's desired state. Returns False if it already has that state.
+
+    It then writes nothing, unless the `cause` changes what the loss of a checkpoint means (`checkpoint_uses.py`).
 
     If the log is degraded or unreachable, a start succeeds only for a pipeline last known to be running. A stop, or the
     start of a stopped pipeline, raises `MetastoreDegraded` or `Unavailable`. With `quickly`, stopping a pipeline last
@@ -99,10 +103,19 @@ def set_desired_state(
             remove_markers(settings.home, pipeline)
     row = registry.pipeline(pipeline)
     # A stop during a rescale keeps that from starting the pipeline again.
-    if row.desired == desired and not row.resumes:
+    has_state = row.desired == desired and not row.resumes
+    if has_state and _keeps_checkpoints(row, cause):
         return False
-    statement = start_pipeline(pipeline) if desired == RUNNING else stop_pipeline(pipeline)
-    return execute(statement, settings).changed
+    statement = start_pipeline(pipeline, cause) if desired == RUNNING else stop_pipeline(pipeline, cause)
+    return execute(statement, settings).changed and not has_state
+
+
+def _keeps_checkpoints(row: PipelineDefinition, cause: Cause) -> bool:
+    """Whether setting the pipeline's desired state once more leaves its `checkpoints` as they are."""
+    uses, is_scheduled = row.checkpoints, row.start_schedule is not None
+    if row.desired == RUNNING:
+        return after_start(uses, cause, was_stopped=False, is_scheduled=is_scheduled) == uses
+    return after_stop(uses, cause, is_scheduled=is_scheduled) == uses
 
 
 def _catch_up_before_stop(pipeline: str, settings: Settings, registry: Registry, *, quickly: bool) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
@@ -35,6 +35,7 @@ from sqlalchemy import (
 from sqlalchemy.orm import Mapped, Session, mapped_column, sessionmaker
 
 from pipelines.metastore.agents import AssignmentRow
+from pipelines.metastore.checkpoint_uses import Uses, uses_of
 from pipelines.metastore.database import Base, execute_alone, open_database, reading, writing
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
@@ -76,7 +77,7 @@ class PipelineDefinition:
     `owners` and `start_schedule` come from a project's `pipelines.toml`.
     `generation` counts the steps of rescales and imports (`generations.py`). While one is under way, or after it was
     killed, `next_queries` has its entries, and `resumes` says that it has stopped the pipeline. So it does for an
-    unfinished `rewind` (`rewinds.py`).
+    unfinished `rewind` (`rewinds.py`). `checkpoints` has an entry for each query on Spark (`checkpoint_uses.py`).
     """
 
     name: str
@@ -95,6 +96,7 @@ class PipelineDefinition:
     resumes: bool = False
     revisions: tuple[Revision, ...] = ()
     rewind: UnfinishedRewind | None = None
+    checkpoints: Uses = field(default_factory=dict)
 
     def require_no_rewind(self) -> None:
         """Raise `InvalidInput` if a rewind is unfinished, so that state, offsets and sinks may not match."""
@@ -575,4 +577,5 @@ def definition_of(name: str, body: PipelineBody, desired: dict[str, Any] | None)
         next_queries=tuple(pending_entries(body)),
         resumes=RESUMES in desired,
         rewind=desired.get(REWIND),
+        checkpoints=uses_of(body.get("script"), desired),
     )

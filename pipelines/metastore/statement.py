@@ -3,8 +3,9 @@
 The kinds are `deploy` (deploy a SQL script as a pipeline), `start` and `stop` (RESUME and PAUSE, which set the desired
 state), `drop` (DROP PIPELINE), `sql` (one statement that defines or drops a stream, table or query), `schedule` (set or
 remove a backfill schedule), `describe` (set owners and a start schedule), `deploy-job` and `add-query` (for a
-PySpark script; see `jobs.py`), `generation` (a step of a rescale or an import; see `generations.py`), and `rewind` (see
-`rewinds.py`). The log shows the text to users, but the kind and the names determine the effect.
+PySpark script; see `jobs.py`), `generation` (a step of a rescale or an import; see `generations.py`), `rewind` (see
+`rewinds.py`), and `use-checkpoint` (see `checkpoint_uses.py`). The log shows the text to users, but the kind and the
+names determine the effect.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from pipelines.metastore.checkpoint_uses import Cause, CheckpointUse
 from pipelines.metastore.command import NAME_LENGTH_MAX
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.plan.stage import Stage
@@ -37,7 +39,8 @@ SCHEDULE = "schedule"
 DEPLOY_JOB, ADD_QUERY = "deploy-job", "add-query"
 DESCRIBE = "describe"
 GENERATION, REWIND = "generation", "rewind"
-KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE, GENERATION, REWIND)
+USE_CHECKPOINT = "use-checkpoint"
+KINDS = (DEPLOY, START, STOP, DROP, SQL, SCHEDULE, DEPLOY_JOB, ADD_QUERY, DESCRIBE, GENERATION, REWIND, USE_CHECKPOINT)
 BEGIN, SWITCH, CANCEL = "begin", "switch", "cancel"
 PLAN, FAIL, END = "plan", "fail", "end"
 # The origin of a stage that waits for its state from Spark. No pipeline can have this name.
@@ -109,7 +112,8 @@ class Statement:
     `origin` is the pipeline that a clone is copied from, and otherwise empty. `backfill` is the schedule to set: a
     deploy without one keeps the current schedule, and a `schedule` statement without one removes it. A deploy with
     `replaces` may change the code of a deployed pipeline. `attributes` are the values that a `describe` statement sets.
-    `reverts_to` is the revision whose code a replacement deploys again.
+    `reverts_to` is the revision whose code a replacement deploys again. `cause` is that of a start or a stop.
+    `checkpoint` is a query's name, with what its driver has found.
     """
 
     kind: str
@@ -124,6 +128,8 @@ class Statement:
     generation: GenerationStep | None = None
     reverts_to: int | None = None
     rewind: RewindStep | None = None
+    cause: Cause = Cause.COMMAND
+    checkpoint: tuple[str, CheckpointUse] | None = None
 
     @property
     def logged(self) -> str:
@@ -196,14 +202,20 @@ def rewind_step(pipeline: str, step: RewindStep) -> Statement:
     return Statement(REWIND, pipeline, f"-- rewind {pipeline}: {step.action}", rewind=step)
 
 
-def start_pipeline(pipeline: str) -> Statement:
+def report_checkpoint(pipeline: str, query: str, use: CheckpointUse) -> Statement:
+    """A statement that records the checkpoint of a query on Spark."""
+    text = f"-- the checkpoint of {pipeline}.{query} is {use.state}"
+    return Statement(USE_CHECKPOINT, pipeline, text, checkpoint=(query, use))
+
+
+def start_pipeline(pipeline: str, cause: Cause = Cause.COMMAND) -> Statement:
     """A statement that sets the pipeline's desired state to running."""
-    return Statement(START, pipeline, f"RESUME {pipeline};")
+    return Statement(START, pipeline, f"RESUME {pipeline};", cause=cause)
 
 
-def stop_pipeline(pipeline: str) -> Statement:
+def stop_pipeline(pipeline: str, cause: Cause = Cause.COMMAND) -> Statement:
     """A statement that sets the pipeline's desired state to stopped."""
-    return Statement(STOP, pipeline, f"PAUSE {pipeline};")
+    return Statement(STOP, pipeline, f"PAUSE {pipeline};", cause=cause)
 
 
 def drop_pipeline(pipeline: str) -> Statement:

@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from pipelines.config import names
+from pipelines.metastore.checkpoint_uses import CheckpointUse, after_report, after_start, after_stop, uses_of, with_uses
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
@@ -156,9 +157,11 @@ def validate(
     check(statement, resources.default_tasks)
     if statement.kind == DEPLOY:
         return _deploy(statement, snapshot, resources, shares_results=shares_results)
-    deployed_body(snapshot, statement.pipeline)
+    body = deployed_body(snapshot, statement.pipeline)
     if statement.kind in (START, STOP):
-        return _set_desired_state(statement.pipeline, RUNNING if statement.kind == START else STOPPED, snapshot)
+        return _set_desired_state(statement, body, snapshot)
+    if statement.checkpoint is not None:
+        return _use_checkpoint(statement.pipeline, *statement.checkpoint, body, snapshot)
     if statement.kind == SCHEDULE:
         return _schedule(statement, snapshot)
     return drop_changes(statement.pipeline, snapshot)
@@ -403,9 +406,23 @@ def kept_topics(topics: Iterable[str], snapshot: Definitions) -> list[Change]:
     return [drop(DROPPED, name) for name in noted if snapshot.get(DROPPED, name) is not None]
 
 
-def _set_desired_state(pipeline: str, state: str, snapshot: Definitions) -> Accepted:
-    now = snapshot.get(DESIRED, pipeline) or {}
-    wanted = {**{name: value for name, value in now.items() if name != RESUMES}, "state": state}
+def _set_desired_state(statement: Statement, body: PipelineBody, snapshot: Definitions) -> Accepted:
+    now = snapshot.get(DESIRED, statement.pipeline) or {}
+    uses, is_scheduled = uses_of(body.get("script"), now), bool(now.get("start_schedule"))
+    if statement.kind == START:
+        was_stopped = now.get("state") != RUNNING and RESUMES not in now
+        state, uses = RUNNING, after_start(uses, statement.cause, was_stopped=was_stopped, is_scheduled=is_scheduled)
+    else:
+        state, uses = STOPPED, after_stop(uses, statement.cause, is_scheduled=is_scheduled)
+    wanted = with_uses({**{name: value for name, value in now.items() if name != RESUMES}, "state": state}, uses)
+    return Accepted(() if wanted == now else (put(DESIRED, statement.pipeline, wanted),))
+
+
+def _use_checkpoint(
+    pipeline: str, query: str, use: CheckpointUse, body: PipelineBody, snapshot: Definitions
+) -> Accepted:
+    now = snapshot.get(DESIRED, pipeline) or {"state": STOPPED}
+    wanted = with_uses(now, after_report(uses_of(body.get("script"), now), query, use))
     return Accepted(() if wanted == now else (put(DESIRED, pipeline, wanted),))
 
 

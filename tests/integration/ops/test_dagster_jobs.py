@@ -176,7 +176,7 @@ def test_a_sensor_run_never_changes_the_desired_state(
         world.log.desire("sales", STOPPED)
     done: list[str] = []
     for module in (recovery, jobs, control):
-        monkeypatch.setattr(module, "set_desired_state", lambda *_: done.append("set_desired_state"))
+        monkeypatch.setattr(module, "set_desired_state", lambda *_, **__: done.append("set_desired_state"))
     monkeypatch.setattr(
         control, "launch", lambda *_, **__: done.append("launch") or world.driver_row("sales", living_driver) or 1
     )
