@@ -60,9 +60,9 @@ def revenue(daily: pa.Table):
 
 @pytest.fixture(scope="module")
 def service(kafka, tmp_path_factory):
-    """An API server with one pipeline, `name`, which has unread input."""
-    folder, name = tmp_path_factory.mktemp("service"), f"p{uuid.uuid4().hex[:12]}"
-    settings = settings_for(folder / "home", kafka, observe_every_s=0)
+    """An API server with one pipeline, `name`, which has unread input. Its name is too long for an asset's tag."""
+    folder, name = tmp_path_factory.mktemp("service"), f"p{uuid.uuid4().hex}".ljust(96, "p")
+    settings = settings_for(folder / "home", kafka, observe_every_s=0, service=name.ljust(100, "s"))
     create_topic(kafka, name)
     producer = ck.Producer({"bootstrap.servers": kafka})
     for value in (json.dumps({"shop": "a", "amount": 3}), json.dumps({"shop": "b", "amount": 4}), "no JSON"):
