@@ -401,6 +401,11 @@ class TransactionalProducer:
         # Longer than a cluster takes to replace a broker.
         long_wait = Deadline(min(self._config.request_timeout_s, self._timeout_ms / 1000) / 2)
         while remaining := self._flush_some():
+            if self._has_failed():
+                # The client queues a record again after a retriable error, but a failed transaction never sends it.
+                self._producer.purge(in_flight=False)
+                if not (remaining := self._flush_some()):
+                    return
             self._congestion.note_wait(is_long=long_wait.has_passed)
             if self._queued - remaining > self.delivered:
                 self.delivered = self._queued - remaining
@@ -414,6 +419,18 @@ class TransactionalProducer:
         if not self._transactions:
             self._require_all_sent()
             self._sent_to.clear()
+
+    def _has_failed(self) -> bool:
+        """Whether the open transaction can only be aborted.
+
+        The client has no call that asks. It rejects a second `begin_transaction` without a request, and gives that reason.
+        """
+        if self._begun:
+            try:
+                self._producer.begin_transaction()
+            except ck.KafkaException as raised:
+                return bool(raised.args[0].txn_requires_abort())
+        return False
 
     def _require_in_time(self) -> None:
         """Give up a transaction that would time out at its rate so far."""
@@ -519,13 +536,13 @@ class TransactionalProducer:
 
         After `Unavailable` the outcome is unknown until a new producer with the same id is initialized.
         """
+        # The client's own flush in `commit_transaction` does not end when the transaction fails.
+        self.flush()
         if self._transactions:
             self._call("commit_transaction", self._producer.commit_transaction)
             self._idle.restart()
             self._begun = False
             self._note_lost_requests()
-        else:
-            self.flush()
 
     def abort(self) -> None:
         """Abort the open transaction, dropping what was queued."""
@@ -535,7 +552,11 @@ class TransactionalProducer:
         # The abort waits for the requests in flight. Purged, they could arrive after it.
         self._producer.purge(in_flight=not self._transactions)
         if self._transactions:
-            self._call("abort_transaction", self._producer.abort_transaction, limit_s)
+            deadline = Deadline(self._config.request_timeout_s if limit_s is None else limit_s)
+            # `abort_transaction` would wait in vain for a record that is queued again after a retriable error.
+            while self._flush_some() and not deadline.has_passed:
+                self._producer.purge(in_flight=False)
+            self._call("abort_transaction", self._producer.abort_transaction, deadline.left_s)
             self._begun = False
             self._note_lost_requests()
 

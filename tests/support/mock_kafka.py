@@ -8,7 +8,7 @@ import confluent_kafka as ck
 
 from statestore.config import KafkaConfig
 
-LIST_OFFSETS = 2
+PRODUCE, LIST_OFFSETS = 0, 2
 LZ4 = 3
 _LIBRARY = ctypes.CDLL(ck.cimpl.__file__)
 _LIBRARY.rd_kafka_handle_mock_cluster.restype = ctypes.c_void_p
@@ -29,6 +29,12 @@ class MockKafka:
     def fail_next(self, api_key, code):
         codes = (ctypes.c_int * 1)(code)
         _LIBRARY.rd_kafka_mock_push_request_errors_array(self._cluster, api_key, ctypes.c_size_t(1), codes)
+
+    def answer_next(self, api_key, code, *, after_ms):
+        """Delay the answer to the next request that has none yet. With the code 0 it is handled as usual."""
+        _LIBRARY.rd_kafka_mock_broker_push_request_error_rtts(
+            self._cluster, 1, api_key, ctypes.c_size_t(1), code, after_ms
+        )
 
     def append(self, batch):
         """Store a record batch as it is, with a Produce request of version 3."""

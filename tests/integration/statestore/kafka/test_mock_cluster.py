@@ -1,4 +1,7 @@
-"""Responses that a single healthy broker never gives: leader changes, corrupt batches and unusual header names."""
+"""Responses that a single healthy broker never gives: leader changes, failed writes, corrupt batches and unusual header names."""
+
+from contextlib import closing
+from dataclasses import replace
 
 import confluent_kafka as ck
 import pytest
@@ -6,8 +9,13 @@ import pytest
 from statestore.errors import DataCorrupted
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
+from statestore.kafka.producer import TransactionAborted, TransactionalProducer
 from statestore.kafka.reader import Reader
-from tests.support.mock_kafka import LIST_OFFSETS, LZ4, MockKafka, record_batch
+from statestore.runtime.timeouts import call_with_timeout
+from tests.support.mock_kafka import LIST_OFFSETS, LZ4, PRODUCE, MockKafka, record_batch
+
+# Ends a call that would wait for the whole request timeout of `producer`.
+HANG_S = 20
 
 
 @pytest.fixture
@@ -31,6 +39,64 @@ def test_a_request_is_retried_at_the_new_leader(mock, name):
     mock.append(record_batch(b"a"))
     mock.fail_next(LIST_OFFSETS, getattr(ck.KafkaError, name))
     assert Admin(mock.config).stable_ends("t", partitions=1) == {0: 1}
+
+
+@pytest.fixture
+def producer(mock):
+    """A producer in a transaction, whose first record is delivered."""
+    with closing(TransactionalProducer(replace(mock.config, request_timeout_s=120), "id")) as producer:
+        producer.init()
+        producer.begin()
+        producer.produce("t", key=None, value=b"first", partition=0)
+        producer.flush()
+        yield producer
+
+
+def committed_offsets(producer):
+    """Commit one more record, and return what its delivery reports say."""
+    offsets = []
+    producer.produce("t", key=None, value=b"last", partition=0, on_offset=offsets.append)
+    producer.commit()
+    return offsets
+
+
+def send_requests(mock, producer, answers):
+    """Send a record for each pair of an error code and a delay. Each is large enough to get a request of its own."""
+    for code, after_ms in answers:
+        mock.answer_next(PRODUCE, code, after_ms=after_ms)
+    for _ in answers:
+        producer.produce("t", key=None, value=bytes(600_000), partition=0)
+
+
+@pytest.mark.parametrize(("flushes", "last_ms"), [(True, 500), (False, 500), (True, 1_500)])
+def test_a_commit_reports_a_failed_transaction_whose_last_request_is_never_retried(mock, producer, flushes, last_ms):
+    retriable = ck.KafkaError.NOT_ENOUGH_REPLICAS
+    send_requests(mock, producer, [(retriable, 200), (0, 200), (retriable, last_ms)])
+    if flushes:
+        call_with_timeout(HANG_S, "flush", producer.flush)
+    with pytest.raises(TransactionAborted, match="skipped sequence numbers"):
+        call_with_timeout(HANG_S, "commit", producer.commit)
+
+    producer.renew()
+    producer.begin()
+    # After the first record and the abort's marker.
+    assert committed_offsets(producer) == [2]
+
+
+def test_an_abort_does_not_wait_for_a_request_that_is_never_retried(mock, producer):
+    mock.answer_next(PRODUCE, ck.KafkaError.NOT_ENOUGH_REPLICAS, after_ms=1_500)
+    producer.produce("t", key=None, value=b"aborted", partition=0)
+    assert producer._flush_some() == 1
+    call_with_timeout(HANG_S, "abort", producer.abort)
+    producer.renew()
+    producer.begin()
+    assert len(committed_offsets(producer)) == 1
+
+
+def test_a_slow_transaction_keeps_the_records_that_wait_for_a_retry(mock, producer):
+    for _ in range(3):
+        mock.answer_next(PRODUCE, ck.KafkaError.NOT_ENOUGH_REPLICAS, after_ms=400)
+    assert committed_offsets(producer) == [1]
 
 
 @pytest.mark.parametrize("read", [by_records, by_blocks])
