@@ -2,9 +2,9 @@
 
     partial buffers ─► RestoreBuffers ─► Spark merges ─► SaveBuffers ─► Spark evaluates
 
-An entry's key is the group's `encode_keys`, after its event time if it is ever evicted. Its value is the buffer's
-`encode_rows`. Results are yielded only when a trigger's input is complete. Until then, update mode lists the keys that
-have changed in a second store.
+An entry's key is the group's `encode_keys`, after its event time if the query's first version evicted it. Its value is the
+buffer's `encode_rows`. Results are yielded only when a trigger's input is complete. Until then, update mode lists the keys
+that have changed in a second store.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import pyarrow.compute as pc
 from pipelines.operators.base import PENDING, ROWS_REMOVED, ROWS_UPDATED, Inputs, TaskContext, gathered
 from pipelines.operators.buffer_layouts import BufferLayouts
 from pipelines.operators.canonical import decode_rows, encode_keys, encode_rows
-from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, evict, timed_keys, untimed_keys
+from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, timed_keys, untimed_keys
+from pipelines.operators.eviction import Eviction, KeyLayout
 from pipelines.operators.stores import Store
 from statestore.errors import InvalidConfig
 
@@ -33,8 +34,8 @@ class Buffers:
     """Describes how a script's aggregate stores Spark's aggregation buffers, and converts rows to store entries.
 
     A row of `schema` has `keys` grouping columns, then the buffer. `time` is the position of the grouping column that
-    expires. Entries are sorted by that time, unless they are `sessions`. `layouts` is set once the aggregates have
-    changed.
+    expires. Entries are sorted by that time, unless they are `sessions` or an earlier version has chosen another
+    `key_layout`. `layouts` is set once the aggregates have changed.
     """
 
     store: str
@@ -45,11 +46,20 @@ class Buffers:
     time: int | None = None
     sessions: bool = False
     layouts: BufferLayouts | None = None
+    key_layout: KeyLayout | None = None
 
     @property
     def order(self) -> int | None:
         """The position of the event-time column that prefixes each store key; None if the keys have no time prefix."""
+        if self.key_layout is not None:
+            return self.key_layout.order
         return None if self.sessions else self.time
+
+    @property
+    def eviction(self) -> Eviction:
+        """How groups other than sessions are evicted."""
+        layout = KeyLayout(dict(enumerate(self.schema.types[: self.keys])), self.order)
+        return Eviction(self.watermarks, layout, self.time)
 
     def stored_keys(self, rows: pa.Table, keys: pa.BinaryArray | None = None) -> pa.BinaryArray:
         """The store keys of the rows. `keys` are their encoded grouping columns, if the caller already has them."""
@@ -89,6 +99,10 @@ class RestoreBuffers:
     def schema(self) -> pa.Schema:
         return self.buffers.schema
 
+    @property
+    def eviction(self) -> Eviction:
+        return self.buffers.eviction
+
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         buffers, store = self.buffers, context.store(self.buffers.store)
         (rows,) = gathered(inputs, [self.schema.append(pa.field("key", pa.binary()))])
@@ -101,10 +115,12 @@ class RestoreBuffers:
         stored = buffers.rows(known, values.drop_null())
         yield stored
         yield from pa.table(rows.columns[:-1], schema=self.schema).to_batches()
+        # A scan does not evict in the order in which deferred updates are emitted, so those go first.
+        has_updates = bool(context.notes.get(_UPDATES))
+        keys, values = self.eviction.run(store, rows, context, self.evicted_max, must_wait=has_updates)
         if buffers.time is None:
             return
         store.delete(known.filter(buffers.expired(stored, context)))
-        keys, values = evict(store, buffers.watermarks, context, self.evicted_max)
         untouched = pc.invert(pc.is_in(keys, value_set=known))
         if buffers.mode == "append":
             yield buffers.rows(keys.filter(untouched), values.filter(untouched))

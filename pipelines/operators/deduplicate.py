@@ -13,7 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.operators.base import PENDING, ROWS_REMOVED, ROWS_UPDATED, Inputs, TaskContext
-from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, evict, timed_keys
+from pipelines.operators.event_time import EVICTED_MAX, Watermarks, event_times, timed_keys
+from pipelines.operators.eviction import Eviction, KeyLayout
 from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.keys import codes_of, sortable
 from pipelines.operators.row_codec import flat
@@ -26,7 +27,7 @@ class Deduplicate:
     """The `dropDuplicates` operator, which passes each key's first row. `time` is the event-time column's position.
 
     If that column is part of the key, `expires` is set: the watermark evicts entries, and their store keys begin with
-    the time.
+    the time, unless an earlier version has chosen another `key_layout`.
     """
 
     store: str
@@ -35,20 +36,33 @@ class Deduplicate:
     time: int | None = None
     expires: bool = False
     evicted_max: int | None = None
+    key_layout: KeyLayout | None = None
+
+    @property
+    def eviction(self) -> Eviction:
+        time = self.time if self.expires else None
+        # Only a scan decodes the keys.
+        return Eviction(self.watermarks, self.key_layout or KeyLayout({}, time), time)
+
+    @property
+    def order(self) -> int | None:
+        """The position of the event-time column that prefixes each store key; None if the keys have no time prefix."""
+        return self.eviction.layout.order
 
     def process(self, inputs: Inputs, context: TaskContext) -> Iterator[pa.RecordBatch]:
         store = context.store(self.store)
         rows, keys = _first_rows(inputs, self.watermarks, self.time, context)
+        evicted, _ = self.eviction.run(store, rows, context, self.evicted_max or _evicted_max(keys))
         if self.expires:
-            evicted, _ = evict(store, self.watermarks, context, self.evicted_max or _evicted_max(keys))
             context.time.report(ROWS_REMOVED, len(evicted))
         if rows is None:
             return
+        if self.order is not None:
+            keys = timed_keys(event_times(rows.column(self.order)), keys)
+        new = is_kept = store.get(keys).is_null()
         if self.expires:
-            times = event_times(rows.column(self.time))
-            keys = timed_keys(times, keys)
-        new = store.get(keys).is_null()
-        kept = keys.filter(pc.and_(new, pc.greater(times, self.watermarks.evict_us(context))) if self.expires else new)
+            is_kept = pc.and_(new, pc.greater(event_times(rows.column(self.time)), self.watermarks.evict_us(context)))
+        kept = keys.filter(is_kept)
         store.put(kept, pa.repeat(_NOTHING, len(kept)))
         _report_new(new.true_count, len(kept), context)
         yield from _output(rows, new, self.schema)

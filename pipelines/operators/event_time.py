@@ -20,7 +20,7 @@ from pipelines.operators.stores import Store
 # The most entries that one task evicts in one batch.
 EVICTED_MAX = 100_000
 TIME_BYTES = 8
-_NEVER = 2**63 - 1
+NEVER = 2**63 - 1
 # A metric, with the name of a largest event time: the least, largest, sum and number of some rows' times.
 EVENT_TIMES = "event times"
 # The last columns of partially aggregated rows that have a largest event time. They describe the group's other times.
@@ -45,6 +45,11 @@ class Watermarks:
     def evict(self) -> str:
         """The name under which a batch holds the watermark up to which state is evicted."""
         return f"evict.{self.position}"
+
+    @property
+    def evicted(self) -> str:
+        """The task's note with the time at which the next scan for expired `timed_keys` begins."""
+        return f"evicted.{self.position}"
 
     def late_us(self, context: TaskContext) -> int:
         """The watermark that decides which rows of this batch are late, in microseconds."""
@@ -72,7 +77,7 @@ class Watermarks:
         return rows.filter(pc.invert(is_late)) if is_late.true_count else rows
 
 
-def event_times(column: pa.Array | pa.ChunkedArray, null: int = _NEVER) -> pa.Int64Array:
+def event_times(column: pa.Array | pa.ChunkedArray, null: int = NEVER) -> pa.Int64Array:
     """Return the event times of a timestamp column, or the end times of a window column.
 
     A null becomes `null`, by default a time that no watermark passes.
@@ -96,7 +101,7 @@ def evict(store: Store, watermarks: Watermarks, context: TaskContext, most: int)
 
     The store's keys are `timed_keys`. The caller must never store one whose time has passed already.
     """
-    cursor = f"evicted.{watermarks.position}"
+    cursor = watermarks.evicted
     # The cursor spares the scan the tombstones of earlier evictions.
     lower, upper = context.notes.get(cursor, 0), watermarks.evict_us(context) + 1
     found = store.scan(sortable(np.array([min(lower, upper)])), sortable(np.array([upper])), most + 1)

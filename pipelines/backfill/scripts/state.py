@@ -26,6 +26,7 @@ from pipelines.operators.canonical import decode_rows
 from pipelines.operators.columns import EMIT, KEY, VALUE
 from pipelines.operators.deduplicate import Deduplicate
 from pipelines.operators.event_time import untimed_keys
+from pipelines.operators.eviction import Eviction
 from pipelines.operators.expiry import ExpiryIndex
 from pipelines.operators.joins.streams import StreamJoin
 from pipelines.operators.joins.watermarked import FindTimelyPairs
@@ -100,7 +101,7 @@ class OpenState:
         """Compare the groups of an aggregate, or the keys of a deduplication."""
         operator, store = state.node.steps[0], state.node.stores[0]
         assert isinstance(operator, RestoreBuffers | Deduplicate)
-        is_timed = operator.expires if isinstance(operator, Deduplicate) else operator.buffers.order is not None
+        is_timed = operator.eviction.layout.order is not None
 
         def decoded(pairs: list[Pair]) -> list[pa.Array]:
             keys = _binary(pair.key for pair in pairs)
@@ -118,7 +119,7 @@ class OpenState:
                 # Only the state knows the time of these keys, so their tombstones are committed with its deletion.
                 gone = evaluated(self._live.session(), keyed.key, keyed.groups, decoded(surplus)).cast(pa.binary())
                 self.removed += len(gone := gone.drop_null())
-            yield len(pairs), partial(_write_keys, store, pairs, gone)
+            yield len(pairs), partial(_write_keys, store, operator.eviction, pairs, gone)
 
     def _rows(self, state: TimedState, position: int, task: int, scratch: ScratchTask) -> Iterator[tuple[int, Correct]]:
         """Compare the rows that a join holds of the side that the time comes from, and whether they have matched."""
@@ -147,7 +148,10 @@ def _binary(values: Iterable[bytes | None]) -> pa.BinaryArray:
     return pa.array(list(values), pa.binary())
 
 
-def _write_keys(store: str, pairs: list[Pair], gone: pa.BinaryArray, context: AttemptContext) -> None:
+def _write_keys(
+    store: str, eviction: Eviction, pairs: list[Pair], gone: pa.BinaryArray, context: AttemptContext
+) -> None:
+    eviction.forget_progress(context.notes)
     context.store(store).put(_binary(pair.key for pair in pairs), _binary(pair.wanted for pair in pairs))
     emits = pa.repeat(pa.scalar(EMIT_TOMBSTONE, pa.int8()), len(gone))
     context.output(pa.record_batch({KEY: gone, VALUE: pa.nulls(len(gone), pa.binary()), EMIT: emits}))

@@ -83,7 +83,7 @@ def _first_cursor(values: Sequence[int | None]) -> int:
 
 # The largest event times only feed the stage's clock, which takes the largest of all tasks. Nothing reads `held`.
 _NOTES: dict[str, Merge] = {"max_event_time_*": largest, "held.*": rebuilt}
-_EVICTING: dict[str, Merge] = {**_NOTES, "evicted.*": _first_cursor}
+_EVICTING: dict[str, Merge] = {**_NOTES, "evicted.*": _first_cursor, "scanned.*": rebuilt}
 
 
 def _of_aggregate(stage: Stage, name: str, _old: Sequence[OldTask]) -> StoreRoutes:

@@ -94,7 +94,9 @@ class WatermarkClock(Clock):
         marks[USED], marks[FIRST] = before.get(WATERMARK if is_new_trigger else USED, 0), int(USED not in before)
         for operator in self.operators:
             names = operator.watermarks
-            marks[names.late] = before.get(names.evict if is_new_trigger else names.late, 0)
+            # After a replacement that gave the operator a watermark, this is what it would have had in the last trigger.
+            previous = before.get(names.evict, min(before.get(source, 0) for source in operator.sources))
+            marks[names.late] = previous if is_new_trigger else before.get(names.late, 0)
             marks[names.evict] = max(marks[names.late], min(marks.get(source, 0) for source in operator.sources))
         return marks
 

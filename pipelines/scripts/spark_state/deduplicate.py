@@ -45,7 +45,7 @@ def import_deduplication(plan: Plan, node: Node, stored: StoredOperator) -> Load
     else:
         rows = frame.select(*keys, expiry)
     if isinstance(operator, Deduplicate):
-        time = positions.index(operator.time) if operator.expires and operator.time is not None else None
+        time = None if operator.order is None else positions.index(operator.order)
         return partial(_load_keys, rows, operator.store, time)
     return partial(_load_expiring_keys, rows, operator)
 
@@ -104,7 +104,7 @@ def export_deduplication(plan: Plan, node: Node, stored: StoredOperator) -> Expo
 
     def decode(keys: pa.BinaryArray, values: pa.BinaryArray) -> list[pa.Array]:
         if isinstance(operator, Deduplicate):
-            return decode_rows(untimed_keys(keys) if operator.expires else keys, types)
+            return decode_rows(keys if operator.order is None else untimed_keys(keys), types)
         return [*decode_rows(keys, types), pa.array(number_at(values, 8))]
 
     def families(frames: Mapping[str, DataFrame]) -> Iterator[Family]:

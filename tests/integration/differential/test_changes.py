@@ -13,12 +13,15 @@ from pyspark.errors import PySparkException
 from ops.actions.replace import switch_driver
 from ops.actions.reset import reset_all
 from ops.machine.environment import script_jars
+from ops.rescaling.apply import apply_rescale
+from ops.rescaling.plan import plan_rescale
 from pipelines.admin.clone import clone
 from pipelines.admin.clone_script import ScriptOptions
 from pipelines.admin.reset import Target
 from pipelines.backfill.scripts.time_column import DAY_S
 from pipelines.reads.as_of import point_store
 from pipelines.reads.backlog import BacklogReader
+from pipelines.scripts.compiler.catalyst import deduplicate
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from tests.support.chains import Killed
@@ -32,11 +35,15 @@ from tests.support.differential.changed_jobs import (
     plain,
     unique_by,
 )
-from tests.support.differential.changes import CONTINUES, FAILS, HISTORIES
+from tests.support.differential.changes import CONTINUES, FAILS, HISTORIES, unique_times, window_counts
 from tests.support.differential.playing import World
 from tests.support.differential.session import start_comparison_session
 
 ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
+UNMARKED = Version(window_counts(is_marked=False), mode="update")
+MARKED = Version(window_counts(is_marked=True))
+WITHOUT_WATERMARK = Version(window_counts(is_marked=False, has_watermark=False), mode="update")
+BOTH = ("time", "other")
 
 
 @pytest.fixture(scope="module")
@@ -282,3 +289,82 @@ def test_a_query_without_state_can_return_to_its_kafka_sink(topics, ours):
     for number, sink in enumerate(("kafka", "parquet", "kafka")):
         topics.send("a", number)
         assert [(number, "a")] == after(ours, Version(plain, sink=sink))
+
+
+def test_old_windows_are_emitted_once_they_have_the_watermark_also_after_a_rewind(topics, ours):
+    topics.send("a", 2, 3, 4, 20)
+    assert [(2, 2), (4, 1), (20, 1)] == after(ours, UNMARKED)
+    point = ours.run_to_point()
+    topics.send("a", 3, 21)
+    assert [(2, 2), (4, 1)] == after(ours, MARKED)
+    ours.restore(point)
+    topics.send("a", 30)
+    assert [(2, 2), (4, 1), (20, 2)] == ours.new_rows()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "versions",
+    [
+        [UNMARKED, MARKED, UNMARKED, replace(MARKED, mode="update"), replace(MARKED, mode="complete")],
+        [MARKED, WITHOUT_WATERMARK, MARKED, replace(MARKED, mode="complete")],
+        [Version(unique_times(each)) for each in (None, "time", None, "time")],
+        [Version(unique_times(each)) for each in ("time", None, "time")],
+        [Version(unique_times(each, BOTH)) for each in ("time", "other", None)],
+    ],
+    ids=["windows gain it", "windows lose it", "a key gains it", "a key loses it", "it moves to another key"],
+)
+def test_a_key_gains_or_loses_the_watermark_as_on_spark(world, topics, ours, versions):
+    stock = world.job(ChangingOnSpark, "stock")
+    for number, version in enumerate(versions, 1):
+        # Two times that were there before, one that the last version may have left open, and new ones.
+        topics.send("a", 2, 10 * number - 15, 10 * number - 10, 10 * number - 5, 10 * number)
+        assert after(stock, version) == after(ours, version) != [], number
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [(UNMARKED, MARKED, [(20, 3)]), (Version(unique_times("time")), Version(unique_times()), [(2,), (30,)])],
+    ids=["windows", "deduplication"],
+)
+def test_a_clone_a_rescale_and_an_export_read_the_keys_of_the_first_version(world, topics, ours, old, new, expected):
+    topics.send("a", 2, 20)
+    after(ours, old)
+    topics.send("a", 21)
+    after(ours, new)
+    row, copy = ours.registry.pipeline(ours.name), world.job(ChangingOnRollforward, "copy")
+    options = ScriptOptions(allows_custom_writes=True)
+    clone(row, copy.name, ours.settings, ours.registry, batch=None, at_ms=None, options=options)
+    copy.version = new
+    ours.stop()
+    apply_rescale(ours.settings, ours.registry, plan_rescale(ours.settings, ours.registry, ours.name, 3))
+    ours.export()
+    topics.send("a", 2, 21, 30)
+    assert expected == copy.new_rows() == after(world.job(ChangingOnSpark), new)
+
+
+@pytest.mark.full
+def test_a_backfill_corrects_the_keys_of_the_first_version(topics, ours):
+    def version(*, is_marked, condition="true"):
+        def steps(rows):
+            marked = rows.where(condition).withWatermark("time", "5 seconds") if is_marked else rows.where(condition)
+            return marked.dropDuplicates(["id", "kind", "time"])
+
+        return Version(steps, sink="parquet")
+
+    topics.send("a", 18, 19, 20)
+    after(ours, version(is_marked=False, condition="id != 19"))
+    ours.deploy(version(is_marked=True))
+    assert [""] == ours.backfill_errors((0, ""))
+    topics.send("a", 19, 20, 21)
+    assert [19, 21] == [row[0] for row in ours.new_rows()]
+
+
+@pytest.mark.full
+def test_a_key_cannot_lose_the_watermark_if_an_earlier_release_has_not_recorded_its_column(ours, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(deduplicate, "deduplication_order", lambda _deployed, time, *_: (time, {}))
+        ours.deploy(Version(unique_times("time", BOTH)))
+    with pytest.raises(InvalidInput, match="cannot continue"):
+        ours.deploy(Version(unique_times(None, BOTH)))

@@ -38,6 +38,26 @@ def windowed(size=1000, delay=10):
     return steps
 
 
+def window_counts(*, is_marked, has_watermark=True):
+    """A column that was taken before `withWatermark` does not have the watermark, so its windows are never evicted."""
+
+    def steps(rows):
+        window = F.window("time" if is_marked else rows.time, "2 seconds")
+        timed = rows.withWatermark("time", "1 second") if has_watermark else rows
+        return timed.groupBy(window, "kind").count().selectExpr("int(window.start) AS start", "count")
+
+    return steps
+
+
+def unique_times(watermark=None, keys=("time",)):
+    def steps(rows):
+        rows = rows.selectExpr("id", "time", *(["time + INTERVAL 1 SECOND AS other"] if "other" in keys else []))
+        marked = rows.withWatermark(watermark, "1 second") if watermark else rows
+        return marked.dropDuplicates(list(keys)).select("id")
+
+    return steps
+
+
 def through_udf(rows):
     return counts(rows.where(F.udf(lambda number: number > 0, "boolean")("id")))
 
@@ -82,6 +102,7 @@ FROM_KAFKA = "Change a Kafka sink to a function"
 KEYS = "Change the number or types of the keys of an aggregation, a deduplication or a join"
 MEANING = "Change a key or a window, and keep its type"
 OPERATORS = "Add or remove a stateful operator"
+MARK = "Add the watermark to a key of an aggregation or a deduplication, or remove it"
 
 # Each history has a first version, and changes that are tried in turn.
 HISTORIES = {
@@ -152,6 +173,11 @@ HISTORIES = {
         Version(windowed(), mode="update"),
         change("Change a watermark's delay", steps=windowed(delay=20)),
         change(MEANING, CONTINUES, FRESH, steps=windowed(size=500)),
+    ),
+    "marks": (
+        Version(window_counts(is_marked=False), mode="update"),
+        change(MARK, steps=window_counts(is_marked=True)),
+        change(MARK, steps=window_counts(is_marked=False)),
     ),
     "joins": (
         Version(joined(), ("a", "b")),

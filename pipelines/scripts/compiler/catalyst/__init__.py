@@ -56,7 +56,9 @@ def compile_query(request: QueryRequest, *, stateless_too: bool = False) -> Comp
         to_kafka &= not request.uses_spark_sink
         source_of = partial(kafka.kafka_source, is_service_kafka=request.is_service_kafka)
         mode = writer.output_mode.lower()
-        cutter = Cutter(session, mode, source_of, request.deployed, uses_arrow=request.uses_arrow)
+        cutter = Cutter(
+            session, mode, source_of, request.deployed, uses_arrow=request.uses_arrow, variant_of=request.variant_of
+        )
         try:
             plan = prepare.prepared(session, analyzed)
             sink = (

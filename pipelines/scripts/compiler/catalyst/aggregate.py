@@ -10,11 +10,13 @@ from pipelines.engine.program import UserCode
 from pipelines.operators import canonical
 from pipelines.operators.base import Operator
 from pipelines.operators.buffers import Buffers, RestoreBuffers, SaveBuffers
+from pipelines.operators.eviction import KeyLayout
 from pipelines.operators.sessions import RestoreSessions, SaveSessions
 from pipelines.scripts.compiler.catalyst import jvm, layouts, wire
 from pipelines.scripts.compiler.catalyst.aggregation import Aggregation, arguments_of, over_columns
 from pipelines.scripts.compiler.catalyst.cutter import Cutter
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan, Unsupported
+from pipelines.scripts.compiler.catalyst.key_order import aggregate_order
 from pipelines.scripts.compiler.catalyst.keys import grouping_key, sql_fingerprint
 from pipelines.scripts.compiler.catalyst.lowering.aggregates import ArrowAggregation
 from pipelines.scripts.compiler.catalyst.lowering.scope import StaysInSpark, translating
@@ -48,6 +50,8 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Fragment | None:
     time = None if mode == "complete" else jvm.event_time_column(groups)
     columns = aggregation.columns
     buffers = Buffers(store, wire.schema_of(columns), len(aggregation.keys), mode, watermarks, time, sessions)
+    if not sessions and (order := aggregate_order(cutter.stored_stage(store), time, len(groups))) != time:
+        buffers = replace(buffers, key_layout=KeyLayout(buffers.eviction.layout.types, order))
     deployed = cutter.deployed_stage(store)
     aggregate = layouts.after(
         None if deployed is None else definition_of(deployed).get("aggregate"),
@@ -101,7 +105,7 @@ def cut_aggregate(plan: Plan, cutter: Cutter) -> Fragment | None:
             canonical.VERSION,
             [call["function"] for call in first],
             buffers.keys,
-            "sessions" if sessions else time,
+            "sessions" if sessions else buffers.order,
             [*aggregate["columns"][: buffers.keys], *(kind for call in first for kind in call["columns"])],
         ],
         details={"aggregate": aggregate},

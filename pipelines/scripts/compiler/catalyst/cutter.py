@@ -37,7 +37,7 @@ class Cutter:
 
     `nodes` are those operators, in an order in which they can run. `delays_ms` has the delay of each `withWatermark`,
     by the name of its largest event time, and `watermark_ids` the id that Spark has given to the call.
-    `deployed` are the stages of the deployed version.
+    `deployed` are the stages of the deployed version, and `variant_of` those whose state a backfill's variant corrects.
     With `uses_arrow`, Spark segments get their Arrow equivalents.
     """
 
@@ -49,9 +49,11 @@ class Cutter:
         deployed: Sequence[Stage],
         *,
         uses_arrow: bool,
+        variant_of: Sequence[Stage] = (),
     ) -> None:
         self.uses_arrow = uses_arrow
         self.session, self.output_mode, self._deployed = session, output_mode, deployed
+        self._stored = deployed or variant_of
         self.observations: dict[str, Observation] = {}
         self.nodes: list[Node] = []
         # The Catalyst node that each operator was cut from.
@@ -78,8 +80,11 @@ class Cutter:
 
     def deployed_stage(self, operator: str) -> Stage | None:
         """The deployed stage that has the stores of the operator with this name, such as `aggregate-1`."""
-        owners = (each for each in self._deployed for store in each.stores if store.name.partition(".")[0] == operator)
-        return next(owners, None)
+        return _owner(self._deployed, operator)
+
+    def stored_stage(self, operator: str) -> Stage | None:
+        """As `deployed_stage`, also for a backfill's variant, whose store keys must equal the live ones."""
+        return _owner(self._stored, operator)
 
     def next_operator(self) -> Watermarks:
         """Give the next stateful operator its number, and return the reader of the watermarks kept under that number.
@@ -208,3 +213,7 @@ def _carrying(plan: Plan, child: Plan, extra: list[Attribute]) -> Plan:
         projections = jvm.seq(jvm.seq([*jvm.items(each), *extra]) for each in jvm.items(plan.projections()))
         return jvm.logical("Expand", projections, jvm.seq([*jvm.items(plan.output()), *extra]), child)
     return plan.withNewChildren(jvm.seq([child]))
+
+
+def _owner(stages: Sequence[Stage], operator: str) -> Stage | None:
+    return next((each for each in stages for store in each.stores if store.name.partition(".")[0] == operator), None)

@@ -7,12 +7,15 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
+from pipelines.engine.clock import is_unfinished
 from pipelines.engine.program import ArrowSegment, Branch, Program, Routing
 from pipelines.engine.user_errors import user_error
+from pipelines.operators import eviction
 from pipelines.operators.buffers import Buffers, RestoreBuffers, SaveBuffers
 from pipelines.operators.canonical import decode_rows, encode_keys, encode_rows
 from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
 from pipelines.operators.event_time import Measured, Watermarks
+from pipelines.operators.eviction import KeyLayout
 from pipelines.operators.sessions import RestoreSessions
 from pipelines.plan.stage import Stage, StageInput, StageOutput
 from pipelines.scripts.compiler.watermark_clock import USED, TimedOperator, WatermarkClock, maximum_name
@@ -73,12 +76,12 @@ def query_of(steps, keys, delay_ms=0):
     return MemoryQuery([(Stage("q", "q", "script", {}, (StageInput("in"),), StageOutput("out"), 2), program)])
 
 
-def counting(mode, evicted_max=100, complete_max=100):
+def counting(mode, evicted_max=100, complete_max=100, *, expires=True, key_layout=None):
     def merge(batches, _time):
         table = pa.Table.from_batches(batches, ROWS).group_by(["c0", "c1"]).aggregate([("c2", "sum")])
         yield from table.rename_columns(ROWS.names).to_batches()
 
-    buffers = Buffers("a", ROWS, 2, mode, FIRST, None if mode == "complete" else 1)
+    buffers = Buffers("a", ROWS, 2, mode, FIRST, 1 if expires and mode != "complete" else None, key_layout=key_layout)
     steps = (
         RestoreBuffers(buffers, evicted_max),
         ArrowSegment(merge, ROWS),
@@ -148,6 +151,46 @@ def test_neither_the_limit_on_evictions_nor_a_split_changes_the_rows_of_a_trigge
     assert found[0] == found[1]
     assert any(found[0][0])
     assert found[0][2] <= 2 or kind == "complete"
+
+
+@pytest.mark.parametrize("kind", ["append", "update", "deduplicate"])
+@pytest.mark.parametrize("order", [None, 0, 1], ids=["untimed", "by another column", "timed"])
+@pytest.mark.parametrize(("most", "parts"), [(10_000, 1), (2, 3)])
+def test_versions_with_and_without_eviction_share_their_state(monkeypatch, kind, order, most, parts):
+    monkeypatch.setattr(eviction, "_PAGE_ENTRIES", 3)
+    layout = KeyLayout({0: pa.int64(), 1: pa.int64()}, order)
+
+    def version(expires):
+        if kind == "deduplicate":
+            return query_of([Deduplicate("d", ROWS, FIRST, 1 if expires else None, expires, most, layout)], [0, 1])
+        return counting(kind if expires else "update", most, expires=expires, key_layout=layout)
+
+    chance, query, state, late, watermark = random.Random(7), version(False), Counter(), 0, 0
+    for number, expires in enumerate([False, False, True, True, True, False, False, True, False, True, True]):
+        before, query = query.stages[0], version(expires)
+        query.stages[0].tasks, query.stages[0].progress = before.tasks, before.progress
+        pairs = [(chance.randrange(4), 10 + number * 6 - chance.randrange(20)) for _ in range(25)]
+        on_time = Counter(pair for pair in pairs if not expires or pair[1] > late)
+        expected = [(*pair, 1) for pair in on_time if pair not in state]
+        state += on_time
+        expired = [pair for pair in state if expires and pair[1] <= watermark]
+        if kind != "deduplicate":
+            expected = [(*pair, state[pair]) for pair in (expired if kind == "append" and expires else on_time)]
+        state = Counter({pair: count for pair, count in state.items() if pair not in expired})
+        late, watermark = watermark, max(watermark, *(ms for _, ms in pairs))
+        assert (sorted(expected), len(state)) == (run(query, pairs, parts), stored(query)), number
+
+
+@pytest.mark.parametrize("order", [None, 1])
+def test_a_version_without_eviction_ends_an_unfinished_one(order):
+    layout = KeyLayout({0: pa.int64(), 1: pa.int64()}, order)
+    query, reverted = counting("update", 2, key_layout=layout), counting("update", expires=False, key_layout=layout)
+    run(query, [(key, 10 + key) for key in range(20)])
+    query.run([])
+    assert is_unfinished(query.stages[0].progress)
+    reverted.stages[0].tasks, reverted.stages[0].progress = query.stages[0].tasks, query.stages[0].progress
+    reverted.run([])
+    assert not is_unfinished(reverted.stages[0].progress)
 
 
 def test_complete_mode_outputs_every_group_until_there_are_too_many():
