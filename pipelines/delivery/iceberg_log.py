@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 import re
-import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -26,7 +25,7 @@ from pipelines.delivery.base import without_secrets
 from pipelines.delivery.hadoop import Folder, table_format
 from pipelines.delivery.writer import Writer
 from pipelines.spark.errors import JavaError
-from pipelines.spark.task_ids import skip_task_ids
+from pipelines.spark.task_ids import randomize_task_ids
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()
@@ -34,7 +33,6 @@ ICEBERG_PACKAGE = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
 ICEBERG_HINT = f"use PySpark 4.1, the newest for which Iceberg 1.12 has a runtime, and add {ICEBERG_PACKAGE} to spark.jars.packages"
 FINGERPRINT = "rollforward.fingerprint"
 _REVERTS = "rollforward.reverts"
-_TASK_ID_STEP_MAX = 2**48
 _BRANCH_SETTINGS = ("spark.wap.id", "spark.wap.branch", "spark.datasource.iceberg.branch")
 _BRANCH_NAME = re.compile(r"[.#]`?branch_[^./]+$")
 
@@ -139,9 +137,9 @@ class IcebergTable:
         """Call before a streaming query writes the table, so that it overwrites no file of another driver.
 
         The sink names a file by query, batch, partition and Spark's task id, and every JVM counts its tasks from 0.
-        A partition can have other rows in a replay. So this JVM's task ids jump ahead by a random amount.
+        A partition can have other rows in a replay. So this JVM's task ids jump ahead once, by a random amount.
         """
-        skip_task_ids(self.session.sparkContext, secrets.randbelow(_TASK_ID_STEP_MAX))
+        randomize_task_ids(self.session.sparkContext)
 
     def load(self) -> Any:
         """The JVM's table, refreshed; None if the named table does not exist yet."""

@@ -2,9 +2,23 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Any
 
 from pyspark import SparkContext
+
+# No scheduler runs so many tasks, so one that is beyond this id has skipped.
+_SKIPPED_MIN = 2**40
+_SKIPPED_RANGE = 2**48
+
+
+def randomize_task_ids(context: SparkContext) -> None:
+    """Make the task ids of this context differ from those of any other, also of an earlier one in the same JVM.
+
+    A scheduler never repeats an id, so only the first call skips. With a skip in each, its counter would overflow.
+    """
+    if skip_task_ids(context, 0) < _SKIPPED_MIN:
+        skip_task_ids(context, _SKIPPED_MIN + secrets.randbelow(_SKIPPED_RANGE))
 
 
 def skip_task_ids(context: SparkContext, count: int) -> int:

@@ -98,7 +98,8 @@ def test_a_replay_with_other_rows_leaves_the_committed_files(
     world, session, lake, table, tmp_path, is_protected, expected
 ):
     checkpoint, context = tmp_path / "checkpoint", session.sparkContext
-    first_id = skip_task_ids(context, 0)
+    # Above the ids that this JVM has counted, and below those after a skip.
+    first_id = 10**9 + is_protected * 10**6
     world.send("0")
 
     def run_as_in_a_new_jvm(number):
