@@ -62,6 +62,7 @@ _REPORTED = (
     "outputs",
     "in_use",
     "rewind_obstacle",
+    "replay",
 )
 # The fields of a script on which its rows depend. A driver compares the values of its variables.
 _COMPUTATION = ("code", "packages", "time_zone", "spark_version")

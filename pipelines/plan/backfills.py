@@ -14,6 +14,7 @@ from pipelines.plan.periods import DAY_MS, HOUR_MS, TimeGroup, require_time_grou
 from pipelines.plan.query import Query
 from pipelines.plan.query_lookup import find_query
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
+from pipelines.plan.sql_replay import sql_verdict
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
 
@@ -174,6 +175,8 @@ def sql_backfill_plan(plan: SqlPlan) -> BackfillPlan:
                 return _keyed(query, time.group, flow_reads(plan, time))
         elif not query.stateless:
             group = require_time_group(query)
+            if causes := sql_verdict(plan).against_backfills:
+                raise NoBackfill(causes[0].text, hint="filter by the records' own time instead")
             return replace(_keyed(query, group, query_reads(query, group)), is_plain=True)
         elif query.changelog:
             raise NoBackfill("query copies a table, which has no time ranges to backfill", hint=_RESET)

@@ -17,15 +17,18 @@ from pipelines.backfill.scripts.keyed import Keyed, group_columns, keyed_of
 from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.time_choice import inferred_time, named_time, sink_columns, traced_time
 from pipelines.backfill.scripts.time_column import TimeColumn
-from pipelines.backfill.scripts.trace import NotInPlace, Trace, require_repeatable
+from pipelines.backfill.scripts.trace import NotInPlace, Trace
 from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import is_callback
 from pipelines.plan.backfills import DESTINATION, FUNCTION, KEYS, NONE, RANGE, BackfillPlan
 from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.flow_periods import NoBackfill
 from pipelines.plan.query_lookup import find_query
+from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.compiler.catalyst import compile_query, jvm
+from pipelines.scripts.compiler.catalyst.volatility import Volatility
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest, RunsOnSpark
+from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.compiler.task_counts import planned_tasks
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets
@@ -78,6 +81,11 @@ class ScriptQuery:
     def name(self) -> str:
         """The query's name in the pipeline."""
         return self.planned.record.name
+
+    @property
+    def verdict(self) -> ReplayVerdict:
+        """What can differ when the query, as this run has built it, reads its input again."""
+        return ReplayVerdict(replay_causes(self.frame, self.planned.writer.output_mode))
 
     @property
     def upsert_key(self) -> tuple[str, ...] | None:
@@ -148,7 +156,8 @@ def analysed(query: ScriptQuery, time_columns: Sequence[str]) -> Analysis:
     """Decide how the query can be backfilled, given the values of `--time-column`."""
     try:
         compiled = query.planned.compiled or query.with_rows(uses_arrow=False)
-        require_repeatable(compiled.nodes)
+        if causes := query.verdict.against_backfills:
+            raise NoBackfill(causes[0].text)
         if len({name.lower() for name in query.frame.columns}) < len(query.frame.columns):
             raise NoBackfill("the result has two columns of one name")
         with jvm.active(query.frame.sparkSession):
@@ -158,7 +167,7 @@ def analysed(query: ScriptQuery, time_columns: Sequence[str]) -> Analysis:
 
 
 def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: list[str]) -> Analysis:
-    volatile, reads_tables = lineage.volatile_columns(compiled.plan), lineage.reads_tables(compiled.plan)
+    volatile, reads_tables = Volatility(jvm.analyzed(query.frame)).columns, lineage.reads_tables(compiled.plan)
     notes = ["it joins a static table, so it needs --current-tables"] * reads_tables
     found = Analysis(BackfillPlan(query.name, DESTINATION, hint=INTO), None, volatile, reads_tables)
     try:

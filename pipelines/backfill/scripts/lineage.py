@@ -12,7 +12,6 @@ from pyspark.sql import SparkSession
 from pipelines.engine.local import evaluate_in_spark
 from pipelines.operators.base import BatchTime
 from pipelines.operators.row_codec import flat
-from pipelines.plan.flow_periods import NoBackfill
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.compiler.catalyst.lowering.scope import class_of
@@ -22,8 +21,6 @@ from statestore.runtime.clock import now_ms
 
 TO_JSON = "StructsToJsonEvaluator.evaluate"
 _WINDOWS = ("spark.timeWindow", "spark.sessionWindow")
-# Nodes whose expressions do not decide which rows there are.
-_ARRANGING = {"Sort", "RepartitionByExpression", "RebalancePartitions", "CollectMetrics"}
 # Tables whose rows are part of the script.
 _IN_CODE = {"LocalRelation", "LogicalRDD", "OneRowRelation", "Range"}
 
@@ -118,43 +115,6 @@ def window_of(expression: Expression | None) -> WindowCall | None:
     if not pending:
         return None
     return WindowCall(pending[0].left().left().child(), end.child().right().value(), pending[0].right().value())
-
-
-def volatile_columns(plan: Plan) -> frozenset[int]:
-    """The positions of the result's columns that hold the current time or random values.
-
-    Raises `NoBackfill` if such a value decides which rows there are.
-    """
-    found = _volatile(plan)
-    return frozenset(at for at, each in enumerate(jvm.items(plan.output())) if found and jvm.identity(each) in found)
-
-
-def _volatile(plan: Plan) -> set[int]:
-    if not plan.isStreaming() or (plan.deterministic() and not jvm.contains(plan, "CURRENT_LIKE")):
-        return set()
-    kind, children = jvm.kind(plan), jvm.items(plan.children())
-    below = set().union(*map(_volatile, children))
-
-    def varies(each: Expression) -> bool:
-        return jvm.contains(each, "CURRENT_LIKE") or not each.deterministic() or bool(references(each) & below)
-
-    computed, deciding = [], []
-    if kind == "Project":
-        computed = [plan.projectList()]
-    elif kind == "Aggregate":
-        computed, deciding = [plan.aggregateExpressions()], jvm.items(plan.groupingExpressions())
-    elif kind == "Expand":
-        computed = jvm.items(plan.projections())
-    elif kind == "Union":
-        computed = [child.output() for child in children]
-    elif kind not in _ARRANGING:
-        deciding = jvm.items(plan.expressions())
-    if any(map(varies, deciding)):
-        raise NoBackfill("which rows the query gives depends on the current time or on random values")
-    if not computed:
-        return below
-    columns = zip(jvm.items(plan.output()), *map(jvm.items, computed), strict=True)
-    return {jvm.identity(own) for own, *given in columns if any(map(varies, given))}
 
 
 def reads_tables(plan: Plan) -> bool:

@@ -11,12 +11,10 @@ from dataclasses import dataclass
 
 from pipelines.backfill.scripts.lineage import identities, over_input, references, window_of
 from pipelines.operators.buffers import RestoreBuffers
-from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
+from pipelines.operators.deduplicate import Deduplicate
 from pipelines.operators.joins.watermarked import FindTimelyPairs
-from pipelines.operators.limit import Limit
-from pipelines.operators.processor.operator import NO_TIME, Process
+from pipelines.operators.processor.operator import Process
 from pipelines.operators.sessions import RestoreSessions
-from pipelines.plan.flow_periods import NoBackfill
 from pipelines.plan.periods import HOUR_MS
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression
@@ -42,20 +40,6 @@ class TimedState:
     columns: Sequence[Attribute]
     time: Expression
     side: int = 0
-
-
-def require_repeatable(nodes: Sequence[Node]) -> None:
-    """Raise `NoBackfill` if an operator's results depend on when its records arrived."""
-    for node in nodes:
-        operator = node.steps[0]
-        if isinstance(operator, DeduplicateWithinWatermark):
-            raise NoBackfill("dropDuplicatesWithinWatermark keeps other rows when records arrive at another pace")
-        if isinstance(operator, Limit) and node.state:
-            raise NoBackfill("the query's limit depends on the order in which records arrived")
-        if isinstance(operator, Process) and operator.time_mode != NO_TIME:
-            raise NoBackfill("the timers of a stateful processor would fire at other records than they did")
-        if isinstance(operator, Process) and node.static:
-            raise NoBackfill("the initial state of a stateful processor may have changed since the query began")
 
 
 class Trace:

@@ -22,13 +22,18 @@ RESTORES: dict[CommitLog, Callable[[SparkSession, Folder], Restorable]] = {
 }
 
 
+def restorable_log(session: SparkSession, writer: Writer) -> CommitLog | None:
+    """The kind of log of a sink; None unless a rewind can remove its rows. It does not open the sink."""
+    kind = sink_format(writer.format if writer.table is None else table_format(session, writer.table, writer.format))
+    return kind.log if kind.can_restore and writer.output_mode == "append" else None
+
+
 def restorable_target(session: SparkSession, writer: Writer) -> tuple[CommitLog, Folder] | None:
     """The kind of log and the folder of a sink; None unless a rewind can remove its rows."""
-    kind = sink_format(writer.format if writer.table is None else table_format(session, writer.table, writer.format))
-    if not kind.can_restore or writer.output_mode != "append":
+    if (log := restorable_log(session, writer)) is None:
         return None
     path = written_location(session, writer.format, writer.options.get("path", ""), writer.table)
-    return (kind.log, Folder(session, path, writer.options)) if path else None
+    return (log, Folder(session, path, writer.options)) if path else None
 
 
 def mark_sink(

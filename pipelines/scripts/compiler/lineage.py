@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
@@ -15,9 +16,14 @@ from pipelines.config.locations import URL, normalized_location
 from pipelines.config.settings import Settings
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.local_paths import written_location
+from pipelines.delivery.restore.marks import restorable_log
 from pipelines.delivery.writer import Writer
+from pipelines.plan.replay import JoinedTable, ReplayVerdict
+from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
+from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
+from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
 from pipelines.scripts.deployment.definition import CHANGE_FEED, CHANGE_OPTIONS, SPARK, QueryRecord, SourceKind
 from pipelines.spark.errors import CALL_ERRORS
@@ -50,7 +56,29 @@ def with_lineage(
         change_options=tuple(dict.fromkeys(tables)),
         outputs=(masked(output),) if output else (),
         rewind_obstacle=rewind_obstacle(frame, writer, settings) if record.engine == SPARK else "",
+        replay=_stored_verdict(frame, writer, masked),
     )
+
+
+def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str]) -> ReplayVerdict:
+    """What the query allows, and the tables that it joins."""
+    session = frame.sparkSession
+    joins = (
+        JoinedTable(masked(path and location_of(session, "parquet", path, None)), table.delta_log is not None)
+        for table in static_tables(jvm.analyzed(frame))
+        for path in table.paths or ("",)
+    )
+    causes = replay_causes(frame, writer.output_mode)
+    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), restorable_log(session, writer) is not None)
+
+
+def _stored_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str]) -> dict[str, Any]:
+    try:
+        return replay_verdict(frame, writer, masked).to_json()
+    except CALL_ERRORS as error:
+        # That must not keep the query from running. A repair asks again, and then fails.
+        log.warning("cannot tell what a replay of the query would give", kind=type(error).__name__)
+        return {}
 
 
 def _source(

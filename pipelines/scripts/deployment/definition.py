@@ -9,6 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from pipelines.plan.replay import ReplayVerdict
 from pipelines.plan.stage import Stage
 from statestore.errors import InvalidInput
 
@@ -90,6 +91,7 @@ class QueryRecord:
     old_checkpoints: the hashes of the locations that may hold a checkpoint from before then.
     query_name: the script's name for it. Empty if it has none, for a later checkpoint location, and before 0.7.0.
     rewind_obstacle: why a query on Spark has no restore points. Empty if it has them.
+    replay: the JSON of its `verdict`. Empty before 0.8.0, until a driver has started the query.
     """
 
     name: str
@@ -122,6 +124,12 @@ class QueryRecord:
     query_name: str = ""
     rewind_obstacle: str = ""
     change_options: tuple[tuple[str, str], ...] = ()
+    replay: Mapping[str, Any] = field(default_factory=dict, hash=False)
+
+    @property
+    def verdict(self) -> ReplayVerdict | None:
+        """What its plan allowed when it was last deployed or started; None if that is not recorded."""
+        return ReplayVerdict.from_json(self.replay) if self.replay else None
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -270,6 +278,7 @@ class Script:
                 "plain_appends",
                 *_FRESH_FIELDS,
                 "rewind_obstacle",
+                "replay",
                 "query_name",
             ):
                 if not query[optional]:

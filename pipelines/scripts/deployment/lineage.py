@@ -63,6 +63,12 @@ def stream_readers(rows: Iterable[PipelineDefinition], location: str) -> list[De
     return [each for each in deployed_queries(rows) if any(overlaps(table, location) for table in each.record.tables)]
 
 
+def table_joiners(rows: Iterable[PipelineDefinition], location: str) -> list[DeployedQuery]:
+    """The queries that are known to join the table or folder at `location`, or a part of it, as a static side."""
+    joins = ((each, verdict.joins) for each in deployed_queries(rows) if (verdict := each.record.verdict) is not None)
+    return [each for each, tables in joins if any(t.location and overlaps(t.location, location) for t in tables)]
+
+
 def overlaps(source: str, sink: str) -> bool:
     """Whether a source, which may be a glob, names the sink, a part of it, or a folder of which it is a partition."""
     patterns, names = source.split("/"), sink.split("/")

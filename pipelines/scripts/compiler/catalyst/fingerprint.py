@@ -15,6 +15,8 @@ _SEEDED = re.compile(r"\b(uuid|randn?|randstr|uniform)\(([^()]*, )?[^(),]*\)")
 _LITERAL = re.compile(r"'((?:[^'\\]|\\.)*)'|\b(\d+(?:\.\d+)?(?:E\d+)?)")
 # A date, a time of day, an epoch time as a double, or the digits of an epoch time or a UUID.
 _OF_ONE_RUN = re.compile(r"\d[-/.]\d\d[-/.]\d\d|\d:\d\d|^\d\.\d+E(9|12)$|[\da-f]{8}")
+_IN_PLAN_TEXT = re.compile(r"Some\(-?\d+\)|(?<=lambda )\w+|\b[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}(?=, )|@[\da-f]+\b")
+_ALL_FIELDS = 2**31 - 1
 _IN_LIST = re.compile(r"(?<= IN \()(?:[^()]|\([^()]*\))*")
 
 
@@ -26,6 +28,18 @@ def query_fingerprint(frame: DataFrame) -> str:
     ]
     # Sorted, because a script may take its columns from a set.
     return fingerprint_of([sorted(map(_stable, node)) for node in nodes])
+
+
+def plan_text(plan: jvm.Plan) -> list[str]:
+    """Each node of an analyzed plan with all its arguments and literals, without ids and random seeds.
+
+    Unlike `query_fingerprint`, it may differ for the same query, such as one with its start time as a literal. Of a
+    source it has only the columns.
+    """
+    children = [*jvm.items(plan.children()), *jvm.items(plan.subqueries())]
+    shown = plan.argString(_ALL_FIELDS) if children else plan.schema().catalogString()
+    own = _SEEDED.sub(r"\1(\2)", _IN_PLAN_TEXT.sub("", EXPRESSION_ID.sub("", shown)))
+    return [f"{jvm.kind(plan)} {own}", *(line for child in children for line in plan_text(child))]
 
 
 def _stable(sql: str) -> str:

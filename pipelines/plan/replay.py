@@ -1,0 +1,75 @@
+"""What can make a query give other rows when it reads the same input again. Backfills and rewinds both ask this."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+
+class Cause(StrEnum):
+    """Why a replay can lose rows, or give others."""
+
+    CLOCK = "clock"
+    STATIC_CLOCK = "static-clock"
+    TIMERS = "timers"
+    LIMIT = "limit"
+    EXPIRING_DUPLICATES = "expiring-duplicates"
+    INITIAL_STATE = "initial-state"
+    RATE_LIMIT = "rate-limit"
+
+    @property
+    def text(self) -> str:
+        """The cause as a clause."""
+        return _TEXTS[self]
+
+
+_TEXTS = {
+    Cause.CLOCK: "which rows the query gives depends on the current time or on random values",
+    Cause.STATIC_CLOCK: "which static rows the query joins depends on the current time or on random values",
+    Cause.TIMERS: "the timers of a stateful processor would fire at other records than they did",
+    Cause.LIMIT: "the query's limit depends on the order in which records arrived",
+    Cause.EXPIRING_DUPLICATES: "dropDuplicatesWithinWatermark keeps other rows when records arrive at another pace",
+    Cause.INITIAL_STATE: "the initial state of a stateful processor may have changed since the query began",
+    Cause.RATE_LIMIT: "maxOffsetsPerTrigger can let one partition advance the watermark past the rows of another",
+}
+# A backfill ignores rate limits, and joins static rows only with --current-tables.
+_OF_BACKFILLS = frozenset(Cause) - {Cause.RATE_LIMIT, Cause.STATIC_CLOCK}
+# A restore point has the initial state. Whether a rate limit cuts a replay depends on its offsets.
+_OF_REWINDS = frozenset(Cause) - {Cause.INITIAL_STATE, Cause.RATE_LIMIT}
+
+
+class JoinedTable(NamedTuple):
+    """A static side of a query. `location` is empty if it has none, as with a table of a database."""
+
+    location: str
+    is_delta: bool = False
+
+
+@dataclass(frozen=True)
+class ReplayVerdict:
+    """What one query allows, as its plan shows. `can_remove_rows` says that a rewind can restore its sink."""
+
+    causes: tuple[Cause, ...] = ()
+    joins: tuple[JoinedTable, ...] = ()
+    can_remove_rows: bool = False
+
+    @property
+    def against_backfills(self) -> tuple[Cause, ...]:
+        """The causes for which a backfill needs `--allow-differences`."""
+        return tuple(each for each in self.causes if each in _OF_BACKFILLS)
+
+    @property
+    def against_rewinds(self) -> tuple[Cause, ...]:
+        """The causes for which every rewind needs `--allow-differences`."""
+        return tuple(each for each in self.causes if each in _OF_REWINDS)
+
+    def to_json(self) -> dict[str, Any]:
+        joins = [list(each) for each in self.joins]
+        return {"causes": list(map(str, self.causes)), "joins": joins, "can_remove_rows": self.can_remove_rows}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> ReplayVerdict:
+        joins = tuple(JoinedTable(*each) for each in stored["joins"])
+        return cls(tuple(map(Cause, stored["causes"])), joins, stored["can_remove_rows"])

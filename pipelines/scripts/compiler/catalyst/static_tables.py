@@ -1,0 +1,54 @@
+"""Finds the tables and files that a streaming plan reads as static sides, in joins and in subqueries."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.jvm import Plan
+
+# Leaves whose rows are part of the script, or of another leaf.
+_IN_CODE = {"LocalRelation", "LogicalRDD", "OneRowRelation", "Range", "CTERelationRef"}
+# A glob is expanded into every path that it matches.
+_PATHS_MAX = 20
+
+
+@dataclass(frozen=True)
+class StaticTable:
+    """One static side. `paths` may be globs, and are empty if it has no files. `delta_log` is the JVM's `DeltaLog`."""
+
+    paths: tuple[str, ...] = ()
+    delta_log: Any = None
+
+
+def static_tables(plan: Plan) -> list[StaticTable]:
+    """The static sides whose rows can change. A fixed version of a Delta table is not among them."""
+    plans = [plan, *jvm.items(plan.subqueriesAll())]
+    leaves = (leaf for each in plans for leaf in jvm.items(each.collectLeaves()))
+    found = (_table_of(leaf) for leaf in leaves if not leaf.isStreaming() and jvm.kind(leaf) not in _IN_CODE)
+    return [each for each in found if each is not None]
+
+
+def _table_of(leaf: Plan) -> StaticTable | None:
+    kind = jvm.kind(leaf)
+    if kind == "LogicalRelation" and jvm.is_instance(leaf.relation(), "execution.datasources.HadoopFsRelation"):
+        return _files_of(leaf.relation().location())
+    if kind == "DataSourceV2Relation" and jvm.is_instance(leaf.table(), "execution.datasources.v2.FileTable"):
+        return _files_of(leaf.table().fileIndex())
+    if kind == "DataSourceV2Relation" and (location := leaf.table().properties().get("location")):
+        return StaticTable((location,))
+    if kind == "HiveTableRelation":
+        return StaticTable((leaf.tableMeta().location().toString(),))
+    return StaticTable()
+
+
+def _files_of(index: Any) -> StaticTable | None:
+    paths = index.rootPaths().mkString("\n").splitlines()
+    if len(paths) > _PATHS_MAX:
+        paths = [f"{each.rpartition('/')[0]}/*" for each in paths]
+    paths = tuple(dict.fromkeys(paths))
+    # Delta's classes are in the script's own class loader.
+    if index.getClass().getSimpleName() != "TahoeLogFileIndex":
+        return StaticTable(paths)
+    return None if index.isTimeTravelQuery() else StaticTable(paths, index.deltaLog())

@@ -1,0 +1,45 @@
+"""Decides from Spark's analyzed plan what can differ when a query reads its input again, whatever its sources are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from pyspark.sql import DataFrame
+
+from pipelines.plan.replay import Cause
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.keys import streaming_nodes
+from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
+from pipelines.scripts.compiler.catalyst.volatility import Volatility
+
+_WITHOUT_TIMERS = ("NoTime", "None", "NoTimeout")
+
+
+def replay_causes(frame: DataFrame, output_mode: str) -> tuple[Cause, ...]:
+    """Every reason why a replay of the query can lose rows, or give others."""
+    plan = jvm.analyzed(frame)
+    with jvm.active(frame.sparkSession):
+        causes = [cause for node in streaming_nodes(plan) for cause in _of_operator(node, output_mode)]
+        if Volatility(plan, of_static_sides=True).decides_rows:
+            causes.append(Cause.CLOCK if Volatility(plan).decides_rows else Cause.STATIC_CLOCK)
+    # In complete mode, no row is late.
+    drops_late_rows = output_mode != "complete" and jvm.contains(plan, "EVENT_TIME_WATERMARK") and has_state(plan)
+    if drops_late_rows and any("maxoffsetspertrigger" in options for _, options in stream_sources(frame)):
+        causes.append(Cause.RATE_LIMIT)
+    return tuple(dict.fromkeys(causes))
+
+
+def _of_operator(node: jvm.Plan, output_mode: str) -> Iterator[Cause]:
+    kind = jvm.kind(node)
+    if kind == "DeduplicateWithinWatermark":
+        yield Cause.EXPIRING_DUPLICATES
+    # The limit of a complete result applies to each batch anew.
+    elif kind == "GlobalLimit" and not (output_mode == "complete" and jvm.contains(node, "AGGREGATE")):
+        yield Cause.LIMIT
+    elif kind.startswith("TransformWithState"):
+        if node.timeMode().toString() not in _WITHOUT_TIMERS:
+            yield Cause.TIMERS
+        if node.hasInitialState():
+            yield Cause.INITIAL_STATE
+    elif kind.endswith("WithState") and node.timeout().toString() not in _WITHOUT_TIMERS:
+        yield Cause.TIMERS
