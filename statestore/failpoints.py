@@ -214,6 +214,7 @@ PIPELINE_REWIND_POINTS = (
     "rewind.stopped",
     "rewind.planned",
     "rewind.reverted",
+    "rewind.warned",
     "rewind.sink-restored",
     "rewind.query-restored",
     "rewind.ended",

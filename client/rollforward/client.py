@@ -192,6 +192,8 @@ class Client:
         before_revision: int | None = None,
         revert: bool = False,
         allow_repeats: bool = False,
+        queries: Sequence[str] = (),
+        allow_differences: Sequence[str] = (),
         dry_run: bool = False,
         key: str = "",
         wait: bool = True,
@@ -199,7 +201,9 @@ class Client:
         """Go back to a restore point, as `rollforward rewind --yes` does. A naive time is in UTC."""
         target = {"at": at and at.isoformat(), "before_revision": before_revision}
         request = {"kind": "rewind", **target, "revert": revert, "allow_repeats": allow_repeats, "dry_run": dry_run}
-        return self.begin(pipeline, request, key=key, wait=wait)
+        # A server before 0.8.0 rejects these fields.
+        named = {"queries": queries, "allow_differences": allow_differences}
+        return self.begin(pipeline, request | {name: each for name, each in named.items() if each}, key=key, wait=wait)
 
     def revert(
         self,

@@ -6,6 +6,8 @@ record of one on Spark for good, and that query's rows must not be removed unles
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.lineage import possible_queries, records_of, started_queries
 from statestore.errors import InvalidInput
@@ -13,13 +15,17 @@ from statestore.errors import InvalidInput
 __all__ = ["possible_queries", "records_of", "require_started", "started_queries"]
 
 
-def require_started(registry: Registry, row: PipelineDefinition) -> None:
-    """Raise `InvalidInput` if the script has yet to start a query again, which a rewind would leave with its wrong rows."""
+def require_started(registry: Registry, row: PipelineDefinition, only: Collection[str] = ()) -> None:
+    """Raise `InvalidInput` if the script has yet to start a query again, which a rewind would leave with its wrong rows.
+
+    With `only`, the other queries do not count.
+    """
     revision, driver = row.revisions[-1], registry.driver(row.name)
     if revision.reverts_to is None and driver is not None and driver.revision is not None:
         # The code that ran last is the best evidence for code that has not run.
         revision = next((each for each in reversed(row.revisions) if each.number <= driver.revision), revision)
-    if missing := sorted(set(revision.unseen_queries) - set(started_queries(row))):
+    unstarted = set(revision.unseen_queries) - set(started_queries(row))
+    if missing := sorted(name for name in unstarted if name in only or not only):
         is_deployed = row.revision == registry.pipeline(row.name).revision
         revert = "" if is_deployed else f"run `rollforward revert {row.name} --to {revision.reverts_to}`, "
         raise InvalidInput(

@@ -51,6 +51,17 @@ def rewind(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and change nothing.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     json: Json = False,
+    queries: Annotated[
+        list[str] | None,
+        typer.Option("--query", metavar="QUERY", help="Rewind only this query. Repeat it for several. Default: all."),
+    ] = None,
+    allow_differences: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[PIPELINE.]QUERY",
+            help="Accept that this query can lose rows or get others, as the plan says. Repeat it for several.",
+        ),
+    ] = None,
 ) -> None:
     """Take a pipeline back to a restore point, so that it processes its input again from there.
 
@@ -61,7 +72,9 @@ def rewind(
     """
     from ops.undo.plan import Request
 
-    request = Request(time_ms(at), before_revision, revert, allow_repeats)
+    request = Request(
+        time_ms(at), before_revision, revert, allow_repeats, tuple(queries or ()), tuple(allow_differences or ())
+    )
     if json and not (yes or dry_run):
         raise typer.BadParameter("--json cannot ask for confirmation; add --yes")
     if abandon and (request.has_target or dry_run):
@@ -90,6 +103,8 @@ def _show(plan: RewindPlan, *, json: bool) -> None:
     say("\n".join(plan.lines()))
     if plan.repeats and not plan.request.allow_repeats:
         say(f"This rewind needs --allow-repeats, for {', '.join(plan.repeats)}.")
+    if plan.unaccepted:
+        say(f"This rewind needs {plan.missing_flags}.")
     say("Nothing was changed.")
 
 
@@ -109,7 +124,7 @@ def _rewind(pipeline: str, request: Request, *, yes: bool, json: bool) -> None:
         answer({**result.to_json(), "dry_run": False})
         return
     # A backfill may have finished since the preview.
-    if yes or any(each.backfills for each in result.plan.queries):
+    if yes or result.plan.warnings:
         say("\n".join(result.plan.lines()))
     say("\n".join(result.lines()))
     if dagster:

@@ -55,6 +55,10 @@ class RewindConfig(ConfirmedConfig):
     before_revision: int = Field(default=0, description="Go back to the deploy of this revision, instead of a time.")
     revert: bool = Field(default=False, description="Also deploy the code from before `before_revision`.")
     allow_repeats: bool = Field(default=False, description="Accept sinks that get the later rows twice.")
+    queries: list[str] = Field(default=[], description="Rewind only these queries. Empty for all.")
+    allow_differences: list[str] = Field(
+        default=[], description="Accept that these queries, each as [PIPELINE.]QUERY, can lose rows or get others."
+    )
 
 
 @dg.op(name=REVERT_OP, description="Gives a pipeline an earlier revision's code, and keeps its offsets and state.")
@@ -86,14 +90,17 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
     name, settings, on_progress = config.pipeline, settings_now(), progress_log(context)
     with as_dagster_failure(), current(settings) as registry:
         row = _pipeline(registry, config)
-        request = Request(_time_ms(config.at), config.before_revision or None, config.revert, config.allow_repeats)
+        target = _time_ms(config.at), config.before_revision or None, config.revert
+        request = Request(*target, config.allow_repeats, tuple(config.queries), tuple(config.allow_differences))
         if not request.has_target and row.rewind is None:
             raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
         if not config.confirm:
             plan = preview(settings, registry, name, request, on_progress)
-            link = launchpad_link(REWIND_JOB, REWIND_OP, _confirmed(config, row, allow_repeats=bool(plan.repeats)))
-            twice = f", and write the later rows of {markdown.text(', '.join(plan.repeats))} twice"
-            _report_preview(context, plan.lines(), f"[Confirm the rewind{twice if plan.repeats else ''}]({link})")
+            accepted = _confirmed(config, row, allow_repeats=bool(plan.repeats), allow_differences=plan.differs)
+            link = launchpad_link(REWIND_JOB, REWIND_OP, accepted)
+            twice = f", and write the later rows of {', '.join(plan.repeats)} twice" if plan.repeats else ""
+            lossy = f", and accept that {', '.join(plan.differs)} can lose rows" if plan.differs else ""
+            _report_preview(context, plan.lines(), f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})")
             return plan.to_json()
         with _changing(context, settings, registry, row):
             done = rewind(settings, registry, name, request, on_progress)

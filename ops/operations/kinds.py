@@ -185,6 +185,8 @@ class RewindIn(OperationIn):
     before_revision: int | None = Field(None, ge=1)
     revert: bool = False
     allow_repeats: bool = False
+    queries: list[str] = Field([], description="Rewind only these queries. Empty for all.")
+    allow_differences: list[str] = Field([], description="Queries that may lose rows, each as `[PIPELINE.]QUERY`.")
     dry_run: bool = False
 
     def check(self, registry: Registry, row: PipelineDefinition) -> None:
@@ -196,7 +198,8 @@ class RewindIn(OperationIn):
         return {**outcome.to_json(), "dry_run": self.dry_run}
 
     def _request(self) -> Request:
-        return Request(None if self.at is None else _ms(self.at), self.before_revision, self.revert, self.allow_repeats)
+        target = None if self.at is None else _ms(self.at), self.before_revision, self.revert
+        return Request(*target, self.allow_repeats, tuple(self.queries), tuple(self.allow_differences))
 
 
 class RevertIn(OperationIn):

@@ -59,7 +59,9 @@ class Operations:
             reach("operation.stored")
         row = self._table.find(pipeline=definition.name, key=key)
         assert row is not None
-        if (row.request, row.deployed_at) != (fields, definition.deployed_at):
+        # An earlier release has stored its request without the fields that were added since.
+        stored = _REQUEST.validate_python(row.request).model_dump(mode="json")
+        if (stored, row.deployed_at) != (fields, definition.deployed_at):
             raise KeyReused("the idempotency key belongs to another operation", id=row.id, hint="use a new key")
         if row.owner != owner:
             return self._current(row), False

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-from ops.actions.backfill import utc_text
 from ops.terminal.output import counted, timestamp
 from pipelines.delivery.restore.plan import SinkPlan
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.metastore.standing_warnings import OWED_BACKFILL, StandingWarning
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import RestorePoint
 
 _DIFFERENCES = (
-    "The replay can differ from the first pass in batch boundaries, late rows, the current time and static tables."
+    "The replay can differ from the first pass in batch boundaries, late rows and columns of the current time."
 )
 
 
@@ -24,14 +24,21 @@ class Request:
 
     reverts: also deploy the code from before that revision.
     allow_repeats: accept sinks that get rows twice.
+    queries: rewind only these; none means all.
+    allow_differences: accept that these queries, each as `[PIPELINE.]QUERY`, can lose rows or get others.
     """
 
     at_ms: int | None = None
     before_revision: int | None = None
     reverts: bool = False
     allow_repeats: bool = False
+    queries: tuple[str, ...] = ()
+    allow_differences: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        # JSON has lists.
+        for name in ("queries", "allow_differences"):
+            object.__setattr__(self, name, tuple(getattr(self, name)))
         if self.at_ms is not None and self.before_revision is not None:
             raise InvalidInput("a rewind takes a time or a revision, not both")
         if self.reverts and self.before_revision is None:
@@ -47,19 +54,52 @@ class Request:
         """The target in words."""
         return f"before revision {self.before_revision}" if self.at_ms is None else f"{timestamp(self.at_ms)} UTC"
 
+    def has_same_goal(self, other: Request) -> bool:
+        """Whether both take the same queries to the same place, whatever they accept on the way."""
+        own, others = ((each.at_ms, each.before_revision, each.reverts, set(each.queries)) for each in (self, other))
+        return own == others
+
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        fields = asdict(self).items()
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in fields if value != ()}
+
+
+class Difference(NamedTuple):
+    """Why a rewind can make a query, named as `pipeline.query`, lose rows or get others."""
+
+    query: str
+    reason: str
+
+
+class OwedBackfill(NamedTuple):
+    """A time range, in ms, that has to be backfilled again after a rewind, with these fields of `BackfillOptions`."""
+
+    from_ms: int
+    to_ms: int
+    options: Mapping[str, Any]
+
+    def warning(self, query: str) -> StandingWarning:
+        """The warning that stands until it has run."""
+        text = f"A rewind has undone a backfill of {query}, or left rows that it wrote with the undone code."
+        return StandingWarning(query, OWED_BACKFILL, text, *self)
 
 
 @dataclass(frozen=True)
 class QueryPlan:
-    """One query's part of a rewind. `backfills` are the time ranges, in ms, whose backfills it undoes."""
+    """One query's part of a rewind.
+
+    backfills: the time ranges, in ms, whose backfills into its own sink it undoes.
+    owed: those backfills with their options, and the ones to other destinations.
+    differences: those of this query, and of the queries that join its sink.
+    """
 
     point: RestorePoint
     sink: SinkPlan
     offsets_again: int
     backfills: tuple[tuple[int, int], ...] = ()
     notes: tuple[str, ...] = ()
+    owed: tuple[OwedBackfill, ...] = ()
+    differences: tuple[Difference, ...] = ()
 
     @property
     def query(self) -> str:
@@ -79,6 +119,7 @@ class QueryPlan:
             *([f"  It reads {counted(self.offsets_again, 'offset')} again."] if self.offsets_again else []),
             f"  Sink {self.sink.sink}: {self.sink.text}.",
             *(f"  Note: {note}." for note in (*self.sink.warnings, *self.notes)),
+            *(f"  {each.query} can lose rows or get others: {each.reason}." for each in self.differences),
         ]
 
     def to_json(self) -> dict[str, Any]:
@@ -89,16 +130,22 @@ class QueryPlan:
             "offsets_again": self.offsets_again,
             "backfills": [{"from_ms": start, "to_ms": end} for start, end in self.backfills],
             "notes": list(self.notes),
+            "owed": [each._asdict() for each in self.owed],
+            "differences": [each._asdict() for each in self.differences],
         }
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> QueryPlan:
+        # Release 0.7.0 stored only the ranges.
+        owed = stored.get("owed", [{**each, "options": {}} for each in stored["backfills"]])
         return cls(
             RestorePoint.from_json(stored["point"]),
             SinkPlan.from_json(stored["sink"]),
             stored["offsets_again"],
             tuple((each["from_ms"], each["to_ms"]) for each in stored["backfills"]),
             tuple(stored["notes"]),
+            tuple(OwedBackfill(**each) for each in owed),
+            tuple(Difference(**each) for each in stored.get("differences", ())),
         )
 
 
@@ -129,12 +176,40 @@ class RewindPlan:
         """The queries whose sinks would get rows twice."""
         return [each.query for each in self.queries if each.sink.needs_allow_repeats]
 
+    @property
+    def unaccepted(self) -> list[Difference]:
+        """The differences of the queries that the request does not name in `allow_differences`."""
+        found = (each for query in self.queries for each in query.differences)
+        return [each for each in dict.fromkeys(found) if each.query not in self.request.allow_differences]
+
+    @property
+    def differs(self) -> list[str]:
+        """The queries that can lose rows or get others, each as `pipeline.query`."""
+        return list(dict.fromkeys(each.query for query in self.queries for each in query.differences))
+
+    @property
+    def missing_flags(self) -> str:
+        """The `--allow-differences` options that the request lacks."""
+        return " ".join(dict.fromkeys(f"--allow-differences {each.query}" for each in self.unaccepted))
+
+    @property
+    def warnings(self) -> list[StandingWarning]:
+        """One for each backfill that the rewind leaves owing."""
+        return [owed.warning(each.query) for each in self.queries for owed in each.owed]
+
     def awaits_revert(self, row: PipelineDefinition) -> bool:
         """Whether the pipeline has yet to get the earlier code. That is the plan's first change."""
         return self.reverts_to not in (None, row.revisions[-1].reverts_to)
 
     def require_accepted(self) -> None:
-        """Raise `InvalidInput` if rows would come twice, and the request does not allow that."""
+        """Raise `InvalidInput` if rows could be lost or would come twice, and the request does not allow that."""
+        if self.unaccepted:
+            spare = "leave such a query out by naming the others with --query, or " if len(self.queries) > 1 else ""
+            raise InvalidInput(
+                "the replay could lose rows, or give others than the first pass",
+                reason="; ".join(f"{each.query}: {each.reason}" for each in self.unaccepted),
+                hint=f"{spare}accept that with {self.missing_flags}",
+            )
         if self.repeats and not self.request.allow_repeats:
             raise InvalidInput(
                 "the rows written after the restore point would come twice",
@@ -145,11 +220,7 @@ class RewindPlan:
 
     def lines(self) -> list[str]:
         """The plan in sentences."""
-        backfills = [
-            f"  rollforward backfill {self.pipeline} --query {each.query} --from {utc_text(start)} --to {utc_text(end)}"
-            for each in self.queries
-            for start, end in each.backfills
-        ]
+        backfills = [f"  {each.backfill_command(self.pipeline)}" for each in self.warnings]
         return [
             f"Rewind {self.pipeline} to {self.request.text}.",
             *self.notes,
@@ -165,6 +236,7 @@ class RewindPlan:
             "request": self.request.to_json(),
             "queries": [each.to_json() for each in self.queries],
             "repeats": self.repeats,
+            "differs": self.differs,
             "reverts_to": self.reverts_to,
             "removed": dict(self.removed),
             "notes": list(self.notes),

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Sequence, Set
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ops.actions.replace import current_body
+from ops.actions.rewind_readers import definitions_with
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, require_started
 from ops.machine.environment import Progress
@@ -17,6 +19,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
+from pipelines.scripts.deployment.lineage import resolve_queries
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.points import PointEntry
@@ -55,14 +58,22 @@ def plan_rewind(
 ) -> RewindPlan:
     """Plan the rewind for `script.row`, the definition that will replay. Raises the first reason against it."""
     row, queries = script.row, queries_of(settings, registry, script.row)
-    require_started(registry, row)
-    points = choose_points([each for each in queries.values() if each.has_run()], request)
+    require_started(registry, row, request.queries)
+    if unknown := [name for name in request.queries if name not in queries]:
+        hint = f"choose from: {', '.join(queries)}"
+        raise InvalidInput("the code that will replay has no such query", query=unknown[0][:100], hint=hint)
+    accepted = resolve_queries(definitions_with(registry, row), row.name, request.allow_differences)
+    request = replace(request, allow_differences=accepted)
+    wanted = {name: each for name, each in queries.items() if name in request.queries or not request.queries}
+    points = choose_points([each for each in wanted.values() if each.has_run()], request)
     plans = []
     for name, entry in points.items():
         on_progress(name, "checking its input, state and sink")
         plans.append(queries[name].check(queries[name].read(entry), script))
     notes = [f"It keeps the deployed code, revision {row.revision}."] if revert is None else revert.lines()
-    notes += _left_out(settings, registry, row, queries.keys(), points.keys())
+    notes += [f"Query {name} is not named, so its state and its rows stay." for name in queries if name not in wanted]
+    notes += [f"Query {name} has not run yet, so it is not rewound." for name in wanted if name not in points]
+    notes += _removed_queries(settings, registry, row, queries.keys())
     reverts_to = revert.target.number if revert is not None and revert.is_needed else None
     return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes))
 
@@ -70,13 +81,14 @@ def plan_rewind(
 def choose_points(queries: Sequence[RewindableQuery], request: Request) -> dict[str, PointEntry]:
     """Each query's newest point that is early enough. One that was added later goes back to its start."""
     if not queries:
-        raise InvalidInput("the pipeline has not run yet", hint="there is nothing to rewind")
+        subject = "the query" if request.queries else "the pipeline"
+        raise InvalidInput(f"{subject} has not run yet", hint="there is nothing to rewind")
     earlier = {query.name: [each for each in query.points if _is_early_enough(each, request)] for query in queries}
     chosen = {}
     for query in queries:
         if earlier[query.name]:
             chosen[query.name] = earlier[query.name][-1]
-        elif query.points and query.points[0].batch < 0 and any(earlier.values()):
+        elif query.points and query.points[0].batch < 0 and (request.queries or any(earlier.values())):
             chosen[query.name] = query.points[0]
         else:
             raise no_point(query)
@@ -107,11 +119,9 @@ def _is_early_enough(point: PointEntry, request: Request) -> bool:
     return request.at_ms is not None and point.at_ms <= request.at_ms
 
 
-def _left_out(
-    settings: Settings, registry: Registry, row: PipelineDefinition, queries: Set[str], rewound: Set[str]
+def _removed_queries(
+    settings: Settings, registry: Registry, row: PipelineDefinition, queries: Set[str]
 ) -> Iterator[str]:
-    for name in sorted(queries - rewound):
-        yield f"Query {name} has not run yet, so it is not rewound."
     known = {*retired_stages(current_body(settings, registry, row.name)), *deployed_chains(registry.pipeline(row.name))}
     known.update(each.name for each in records_of(row))
     unless = "" if row.script is None else " If the script still starts it, rewind again once it has."

@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from ops.actions.replace import current_body
-from ops.actions.rewind_readers import with_spark_readers
+from ops.actions.rewind_readers import definitions_with, with_spark_readers
 from ops.actions.rewind_sinks import check_sink, stored_records
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
 from ops.machine.testing import session
-from ops.undo.plan import QueryPlan
+from ops.undo.differences import join_notes, judged, of_joiners
+from ops.undo.plan import Difference, OwedBackfill, QueryPlan
 from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.admin.on_spark.restore import SparkRestore
 from pipelines.admin.restore import QueryRestore
-from pipelines.admin.rewind_backfills import backfill_refusal
+from pipelines.admin.rewind_backfills import backfill_refusal, owed_backfills
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import SinkPlan, sql_sink_plan
+from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.plan.replay import Cause
 from pipelines.plan.sink import SQL_SINK
-from pipelines.plan.sql_plan import result_query
+from pipelines.plan.sql_plan import result_query, sql_plan_of
+from pipelines.plan.sql_replay import sql_verdict
 from pipelines.reads.as_of import point_store
 from pipelines.scripts.deployment.definition import QueryRecord
 from statestore.errors import InvalidInput
@@ -69,19 +72,57 @@ class RewindableQuery:
             return bool(self.registry.last_batches(self.row.name, self.name, limit=1))
         return self._store is not None and log_of(self.stages[0], self.settings).planned() is not None
 
-    def restore(self, *, removes_rows: bool) -> QueryRestore | SparkRestore:
+    def restore(self, *, removes_rows: bool, overwrites_rows: bool = False) -> QueryRestore | SparkRestore:
         """The engine's own checks and steps. They keep what they have read."""
         if self.stages:
-            return QueryRestore(self.stages, self.settings, self.registry, removes_rows=removes_rows, row=self.row)
+            effects = {"removes_rows": removes_rows, "overwrites_rows": overwrites_rows}
+            return QueryRestore(self.stages, self.settings, self.registry, row=self.row, **effects)
         return SparkRestore(self.row, self.name, self.settings, self.registry, removes_rows=removes_rows)
 
     def check(self, point: RestorePoint, script: ScriptProcess) -> QueryPlan:
         """What a rewind to the point would do. Raises the reason if it is not possible."""
-        return self.check_replay(point, self._sink_plan(point, script), script)
+        plan = self.check_replay(point, self._sink_plan(point, script), script)
+        reasons, notes = self._against_replay(point, script)
+        own = [Difference(f"{self.row.name}.{self.name}", reason) for reason in reasons]
+        if self._only_appends(plan.sink):
+            # All of its rows stay, and the user has to accept that anyway.
+            own, notes = [], [*notes, *(f"the replay can give other rows: {reason}" for reason in reasons)]
+        rows = definitions_with(self.registry, self.row)
+        others = [each for location in self._cut_back(plan.sink) for each in of_joiners(rows, location)]
+        owed = tuple(
+            OwedBackfill(*each) for each in owed_backfills(self.registry, self.row.name, self.name, point.at_ms)
+        )
+        return replace(plan, notes=(*plan.notes, *notes), owed=owed, differences=(*own, *others))
+
+    def _against_replay(self, point: RestorePoint, script: ScriptProcess) -> tuple[list[str], list[str]]:
+        """The reasons why the replay could lose rows, and notes on the static tables that it joins."""
+        if self.row.script is None:
+            plan = sql_plan_of(self.stages[-1].stage)
+            assert plan is not None
+            return [cause.text for cause in sql_verdict(plan).against_rewinds], []
+        verdict, reasons = judged(script, self.record, point.at_ms)
+        restore = self.restore(removes_rows=False)
+        if Cause.RATE_LIMIT in verdict.causes and isinstance(restore, QueryRestore) and restore.is_cut_unevenly(point):
+            reasons.append(Cause.RATE_LIMIT.text)
+        return reasons, join_notes(verdict)
+
+    def _only_appends(self, sink: SinkPlan) -> bool:
+        """Whether the sink keeps the rows of the first pass as they are, so that the replay can lose none."""
+        if self.row.script is None:
+            query = result_query(self.stages[-1].stage)
+            return query is not None and query.stateless and not query.changelog
+        return sink.needs_allow_repeats and self.record.output_mode == "append"
+
+    def _cut_back(self, sink: SinkPlan) -> tuple[str, ...]:
+        """The locations of the tables that lack rows until the replay has caught up."""
+        if self.row.script is None:
+            return ()
+        is_replaced = sink.effect is Effect.RESENT and self.record.output_mode == "complete"
+        return self.record.outputs if sink.removes_rows or is_replaced else ()
 
     def check_replay(self, point: RestorePoint, sink: SinkPlan, script: ScriptProcess) -> QueryPlan:
         """The part of `check` that is about the input and the state."""
-        restore = self.restore(removes_rows=sink.removes_rows)
+        restore = self.restore(removes_rows=sink.removes_rows, overwrites_rows=sink.effect is Effect.RESENT)
         found = restore.check(point) if isinstance(restore, QueryRestore) else restore.check(point, script.call)
         if sink.removes_rows and (refusal := self.backfill_refusal(point)) is not None:
             raise refusal

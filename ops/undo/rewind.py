@@ -1,12 +1,13 @@
-"""Takes all queries of a pipeline, with their sinks, back to restore points. It runs on the pipeline's agent, if any.
+"""Takes the queries of a pipeline, with their sinks, back to restore points. It runs on the pipeline's agent, if any.
 
     1 check    while the pipeline runs, so that a rejected rewind costs no downtime
     2 stop     from here on, the metastore lets nothing start or redefine the pipeline
     3 check    again, since the driver has gone on. An error still releases the pipeline
     4 store    the plan
     5 revert   the code, if that was requested
-    6 restore  each sink, and then each query's state and offsets
-    7 end      release the pipeline, and start it if it was running
+    6 warn     of the backfills that are undone, until they have run again
+    7 restore  each sink, and then each query's state and offsets
+    8 end      release the pipeline, and start it if it was running
 
 A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent. It may come days later, so
 it first checks the input of every query again.
@@ -27,6 +28,7 @@ from ops.drivers import control
 from ops.machine.environment import Progress
 from ops.mailbox import client, tables
 from ops.undo.attempt import Attempt, locked
+from ops.undo.neighbours import require_neighbours_unchanged
 from ops.undo.plan import QueryPlan, Request, RewindPlan, RewindResult
 from ops.undo.planner import plan_rewind, require_possible
 from ops.undo.queries import queries_of
@@ -36,6 +38,9 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from pipelines.metastore.standing_warnings import StandingWarnings
+from pipelines.plan.query_lookup import find_query
+from pipelines.scripts.deployment.lineage import query_names
 from statestore.errors import InvalidInput, RollforwardError, Unavailable, Unrecoverable
 from statestore.failpoints import reach
 
@@ -49,7 +54,7 @@ def preview(
     request: Request,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> RewindPlan:
-    """What `rewind` would do. Changes nothing, and raises the same errors, except that it accepts repeated rows."""
+    """What `rewind` would do. Changes nothing, and raises the same errors, except those that an `--allow` flag lifts."""
     require_current(settings)
     row = registry.pipeline(pipeline)
     request, stored = _continued(row, request)
@@ -117,6 +122,9 @@ def restore_here(
                 if revert is not None:
                     store_revert(settings, registry, revert)
                     reach("rewind.reverted")
+                for warning in plan.warnings:
+                    StandingWarnings(registry.engine).add(row, warning)
+                reach("rewind.warned")
                 plan = _restore(settings, registry, plan, attempt, script, on_progress)
             except (Exception, KeyboardInterrupt):
                 attempt.give_up()
@@ -146,9 +154,11 @@ def abandon(settings: Settings, registry: Registry, pipeline: str) -> bool:
 
 def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, RewindPlan | None]:
     """The request to carry out, which may be that of the unfinished rewind, and its plan if that is stored."""
+    names = query_names(row)
+    request = replace(request, queries=tuple(dict.fromkeys(find_query(each, names) for each in request.queries)))
     if row.rewind is not None and row.rewind["plan"] is not None:
         plan = RewindPlan.from_json(row.rewind["plan"])
-        if request.has_target and replace(request, allow_repeats=plan.request.allow_repeats) != plan.request:
+        if request.has_target and not request.has_same_goal(plan.request):
             hint = f"finish it first, with `rollforward rewind {row.name}`"
             raise InvalidInput("another rewind is unfinished", pipeline=row.name, to=plan.request.text, hint=hint)
         return plan.request, plan
@@ -157,7 +167,11 @@ def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, Rewi
             hint = "to begin one, give --at or --before-revision"
             raise InvalidInput("the pipeline has no unfinished rewind", pipeline=row.name, hint=hint)
         begun = Request(**row.rewind["request"])
-        request = replace(begun, allow_repeats=begun.allow_repeats or request.allow_repeats)
+        request = replace(
+            begun,
+            allow_repeats=begun.allow_repeats or request.allow_repeats,
+            allow_differences=(*begun.allow_differences, *request.allow_differences),
+        )
     require_possible(row, request)
     return request, None
 
@@ -175,7 +189,13 @@ def _checked_revert(
         return None
     on_progress(row.name, "checking the earlier code")
     # The rewind discards undelivered rows, so they need not be computable again.
-    return plan_revert(settings, registry, row.name, before=request.before_revision, keeps_undelivered=True)
+    revert = plan_revert(settings, registry, row.name, before=request.before_revision, keeps_undelivered=True)
+    if not request.queries or revert.after is None:
+        return revert
+    on_progress(row.name, "comparing the other queries in both versions")
+    scripts = ScriptProcess(settings, row, on_progress), _script_after(revert, row, settings, on_progress)
+    notices = require_neighbours_unchanged(revert, request.queries, *scripts)
+    return replace(revert, notices=(*revert.notices, *notices))
 
 
 def _script_after(

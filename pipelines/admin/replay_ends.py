@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains, log_of
@@ -17,6 +18,7 @@ from pipelines.metastore.pipeline_body import PipelineBody, all_entries
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.replacement import CHANGED, QueryChange
 from pipelines.plan.stage import Stage
+from pipelines.sources.trigger_limits import TriggerLimits
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import Planned, Range, inputs_in
 from statestore.log.undone_ends import Ends, in_order, is_ahead
@@ -85,6 +87,20 @@ def require_replays_unmerged(
                 topic=", ".join(sorted(read[number].topic for number in unread)),
                 hint="let the query catch up and deploy again; then correct its rows with `rollforward backfill`",
             )
+
+
+def is_cut_unevenly(first: Stage, ends: Sequence[Ends]) -> bool:
+    """Whether a rate limit would split the input of several partitions between two of these offsets.
+
+    It gives each partition a share by its number of records. Their event times are not known here, so any such split
+    may take one partition far ahead of another.
+    """
+    limits = TriggerLimits(first)
+    for start, end in pairwise(ends):
+        partitions = sum(end[slot] > at for slot, at in start.items())
+        if partitions > 1 and limits.ends(start, end, waits=False) != end:
+            return True
+    return False
 
 
 def undone_points(points: PointStore, batch: int, now: Planned) -> list[RestorePoint]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from pipelines.admin.aggregation_corrections import AggregationTable
-from pipelines.admin.replay_ends import ReplayEnds, expires_duplicates, replay_ends, undone_points
+from pipelines.admin.replay_ends import ReplayEnds, expires_duplicates, is_cut_unevenly, replay_ends, undone_points
 from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.rewind import Progress, Rewound, commit_rewind, require_rewindable
 from pipelines.admin.rewind_backfills import backfills_since
@@ -32,6 +32,7 @@ from statestore.errors import InvalidInput, RollforwardError, Unrecoverable
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import StableReader
 from statestore.log.batch_log import BatchesLog, Planned
+from statestore.log.undone_ends import in_order, is_ahead
 from statestore.snapshots.points import RestorePoint
 
 
@@ -51,6 +52,8 @@ class RestoreCheck:
 class QueryRestore:
     """Restores the query with these stages. `removes_rows` says that the caller takes its sink back too.
 
+    `overwrites_rows` says that the sink keeps each key's last row, so that a repeated backfill corrects it.
+
     The checks keep what they have read, so a later check needs a new object. `row` is the definition that will replay,
     which a revert may not have stored yet.
     """
@@ -63,6 +66,7 @@ class QueryRestore:
         *,
         removes_rows: bool,
         row: PipelineDefinition | None = None,
+        overwrites_rows: bool = False,
     ) -> None:
         self._stages = stages
         self._first = stages[0]
@@ -71,6 +75,7 @@ class QueryRestore:
         self._registry = registry
         self._row = row
         self._removes_rows = removes_rows
+        self._overwrites_rows = overwrites_rows
         self._admin = Admin(settings.kafka_config())
 
     def refusal(self, point: RestorePoint) -> RollforwardError | None:
@@ -104,6 +109,20 @@ class QueryRestore:
         offsets = point.stages[0].offsets
         self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows, at_ms=point.at_ms)
         self._inputs.require_table_changes(offsets, point.batch, point.at_ms, reads=reads)
+
+    def is_cut_unevenly(self, point: RestorePoint) -> bool:
+        """Whether the rate limit of a script's query would end a trigger of the replay where the first pass had none."""
+        stage, points = self._first.stage, point_store(self._first, self._settings)
+        assert points is not None
+        ranges = [each for each in self._inputs.ranges(point.stages[0].offsets) if each.input in stage.read_inputs]
+        start = {each.slot: each.end for each in ranges}
+        ends = list(replay_ends(stage, ranges, undone_points(points, point.batch, self._now)).ends) or [start]
+        if is_ahead({each.slot: each.end for each in self._now.ranges}, ends[-1]):
+            # The records after the last point are read together with all that has arrived since.
+            topics = self._admin.describe(list({each.topic for each in ranges}))
+            available = {name: self._admin.ends(name, partitions=topic.partitions) for name, topic in topics.items()}
+            ends += in_order(ends[-1], [{each.slot: available[each.topic][each.partition] for each in ranges}])[1:]
+        return is_cut_unevenly(stage, ends)
 
     def apply(
         self, point: RestorePoint, *, on_progress: Progress = lambda _step, _detail: None, spark: Spark | None = None
@@ -192,7 +211,8 @@ class QueryRestore:
 
     @cached_property
     def _undoes_backfills(self) -> bool:
-        return self._removes_rows or self._is_aggregation or stored_table(self._stages[-1].stage, None) is not None
+        is_sql_table = self._is_aggregation or stored_table(self._stages[-1].stage, None) is not None
+        return self._removes_rows or self._overwrites_rows or is_sql_table
 
     @cached_property
     def _now(self) -> Planned:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterable
 from datetime import UTC, datetime
+from typing import Any
 
 from pipelines.config.settings import Settings
-from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.recomputes import RecomputeRow, Recomputes
 from pipelines.metastore.registry import Registry
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.sources.deleted_records import first_offsets
@@ -14,13 +17,26 @@ from statestore.errors import InvalidInput
 
 
 def backfills_since(registry: Registry, pipeline: str, query: str, at_ms: int) -> tuple[tuple[int, int], ...]:
-    """The time ranges, in ms, that backfills may have corrected in the query's own sink since `at_ms`.
-
-    Ranges that overlap or touch are merged, so a week of hourly backfills is one range.
-    """
+    """The time ranges, in ms, that backfills may have corrected in the query's own sink since `at_ms`."""
     rows = Recomputes(registry.engine).active_since(pipeline, query, since=at_ms / 1000)
+    return _merged(row for row in rows if not row.options.get("destination"))
+
+
+def owed_backfills(registry: Registry, pipeline: str, query: str, at_ms: int) -> list[tuple[int, int, dict[str, Any]]]:
+    """The range and the options of each backfill since `at_ms`, also of those to another destination."""
+    rows = Recomputes(registry.engine).active_since(pipeline, query, since=at_ms / 1000)
+    distinct = {json.dumps(row.options, sort_keys=True): row.options for row in rows}
+    return [
+        (start, end, options)
+        for _, options in sorted(distinct.items())
+        for start, end in _merged(row for row in rows if row.options == options)
+    ]
+
+
+def _merged(rows: Iterable[RecomputeRow]) -> tuple[tuple[int, int], ...]:
+    """Ranges that overlap or touch are merged, so a week of hourly backfills is one range."""
     merged: list[tuple[int, int]] = []
-    for from_ms, to_ms in sorted((row.from_ms, row.to_ms) for row in rows if not row.options.get("destination")):
+    for from_ms, to_ms in sorted((row.from_ms, row.to_ms) for row in rows):
         if merged and from_ms <= merged[-1][1]:
             merged[-1] = merged[-1][0], max(merged[-1][1], to_ms)
         else:

@@ -1,0 +1,70 @@
+"""What a rewind asks about a query's code, in the process that has the script's Spark session."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipelines.admin.script_query import FoundQuery
+from pipelines.delivery.base import without_secrets
+from pipelines.delivery.delta_log import Commit
+from pipelines.delivery.guarantees import describe_sink
+from pipelines.delivery.hadoop import Folder
+from pipelines.plan.replay import ReplayVerdict
+from pipelines.plan.stage import fingerprint_of
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.fingerprint import plan_text
+from pipelines.scripts.compiler.catalyst.sources import stream_sources
+from pipelines.scripts.compiler.catalyst.static_tables import static_tables
+from pipelines.scripts.compiler.lineage import replay_verdict
+
+
+@dataclass(frozen=True)
+class QueryShape:
+    """A hash of a query's sources, plan and sink. It does not cover the code of the Python functions that it calls."""
+
+    fingerprint: str
+    calls_python: bool
+
+
+def judged_again(found: FoundQuery) -> ReplayVerdict | None:
+    """The verdict on the query as its script builds it now; None if the script starts it only after its first wait."""
+    if found.frame is None or found.planned is None:
+        return None
+    return replay_verdict(found.frame, found.planned.writer, without_secrets)
+
+
+def changed_joins(found: FoundQuery, since_ms: int) -> list[str]:
+    """The Delta tables that the query joins, and whose rows may have changed since this time."""
+    assert found.frame is not None
+    with jvm.active(found.session):
+        tables = (each for each in static_tables(jvm.analyzed(found.frame)) if each.delta_log is not None)
+        changed = (each.paths[0] for each in tables if _has_changed(found, each.delta_log, since_ms))
+        return list(dict.fromkeys(map(without_secrets, changed)))
+
+
+def _has_changed(found: FoundQuery, log: jvm.Plan, since_ms: int) -> bool:
+    folder = Folder(found.session, log.logPath().toString())
+    for version in range(log.startTransaction().readVersion(), -1, -1):
+        name = f"{version:020}.json"
+        if (status := folder.size_and_time(name)) is None:
+            return True
+        # Some stores round a file's time down to the second.
+        written_ms = status[1] + (0 if status[1] % 1000 else 999)
+        if written_ms < since_ms:
+            return False
+        if (lines := folder.read(name)) is None or Commit.parse(lines).changes_rows:
+            return True
+    # The table was created since then.
+    return True
+
+
+def shape_of(found: FoundQuery) -> QueryShape | None:
+    """The query's shape; None if the script starts it only after its first wait."""
+    if found.frame is None or found.planned is None:
+        return None
+    writer, plan = found.planned.writer, jvm.analyzed(found.frame)
+    sink = [describe_sink(writer), writer.output_mode, sorted(writer.options.items())]
+    sources = [[name, sorted(options.items())] for name, options in stream_sources(found.frame)]
+    joined = [each.paths for each in static_tables(plan)]
+    calls_python = writer.function is not None or jvm.contains(plan, "PYTHON_UDF")
+    return QueryShape(fingerprint_of([sources, joined, plan_text(plan), sink]), calls_python)
