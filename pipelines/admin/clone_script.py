@@ -164,6 +164,8 @@ class ScriptClone:
             time_zone=self._options.variables.get(TZ, script.time_zone),
             queries=tuple(map(self._record, script.queries)),
             cloning=replace(self._cloning, starts=starts),
+            # They name revisions of the original.
+            added_topics={},
             destinations={},
         )
         stages = tuple(self._stage(each.stage) for each in deployed_stages(self._row))

@@ -5,6 +5,7 @@ A pipeline's topics are created only here. Every step is idempotent, so an inter
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -19,6 +20,7 @@ from pipelines.metastore.pipeline_body import StageEntry, StateTopicIds, generat
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan import Query, Source
 from pipelines.plan.conventions import Conventions
+from pipelines.plan.periods import HOUR_MS
 from pipelines.plan.sink import sink_plan
 from pipelines.plan.sql_plan import result_query, single_query
 from pipelines.plan.stage import SCRIPT, Stage, StageOutput, stage_from_json, stage_of
@@ -29,8 +31,11 @@ from statestore.kafka.admin import Admin, Topic, is_same_id
 from statestore.kafka.reader import Reader
 from statestore.log.batch_log import BatchesLog, slot_of_label, split_slot
 from statestore.log.changelog_topic import EVENT_TIMES, compacted
+from statestore.runtime.clock import now_ms
 
 log = structlog.get_logger()
+# In the year 9000, so that a later time can still be shown as a date.
+_LAST_MS = 221_845_392_000_000
 # A read of a past batch may need all that is not compacted yet. Small segments keep that part short.
 BATCHES_SETTINGS = {
     "cleanup.policy": "compact",
@@ -245,6 +250,20 @@ class KafkaResources:
         """The topic's id, empty if there is no such topic."""
         found = self._admin.describe([topic]).get(topic)
         return "" if found is None else found.topic_id
+
+    def latest_time_ms(self, topic: str) -> int:
+        """The present, or a later time that no timestamp in the topic reaches."""
+        at_ms, found = now_ms(), self._admin.describe([topic]).get(topic)
+        if found is None:
+            return at_ms
+        ends = self._admin.ends(topic, partitions=found.partitions)
+
+        def is_after_all(time_ms: int) -> bool:
+            firsts = self._admin.at_time(topic, time_ms, partitions=found.partitions)
+            return all(firsts[partition] >= end for partition, end in ends.items())
+
+        hours = range(at_ms, _LAST_MS, HOUR_MS)
+        return at_ms if is_after_all(at_ms) else at_ms + HOUR_MS * bisect_left(hours, True, key=is_after_all)
 
     def create_topics(self, pipeline: str, plan: Query | Stage, generation: int = 0) -> StageEntry:
         """Create a stage's topics, and return its plan and their ids. Raises `InvalidInput` if they hold an earlier

@@ -103,7 +103,7 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
     kept = [{**query, **reported.get(query["name"], {})} for query in body["script"]["queries"]]
     script = {**body["script"], "queries": [*kept, *added]}
     script = _redeployed(script, job.script) if statement.kind == DEPLOY_JOB else _with_learned(script, job.script)
-    script = with_removed_topics(body, script, resources.topic_id)
+    script = with_removed_topics(body, script, revision_of(body), resources)
     before = body
     if statement.kind != DEPLOY_JOB:
         unseen = [*added, *(query for query in job.script["queries"] if query.get("has_started"))]
@@ -264,7 +264,7 @@ def _replaced(
     earlier.append({"script": old["script"], "queries": old["queries"], "revision": revision_of(old)})
     earlier = [each for each in earlier if each["script"]["code"] != job.script["code"]]
     script = {**_with_learned(without_starts(job.script, fresh), old["script"]), "queries": records}
-    script = with_removed_topics(old, script, resources.topic_id, fresh)
+    script = with_removed_topics(old, script, revision_of(old) + 1, resources, fresh)
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
     if seen := _seen_writes(old):
         body["earlier_writes"] = seen

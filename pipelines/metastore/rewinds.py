@@ -3,7 +3,8 @@
     begin   stops the pipeline, or takes the rewind over from an earlier attempt
     plan    stores the plan, before the first change and after each restored sink
     fail    notes that the attempt has ended with an error
-    end     removes the record, and marks the pipeline as running if it was
+    end     removes the record, and marks the pipeline as running if it was. It also forgets the removed topics
+            whose rows are now out of the sinks
 
 Only the newest attempt can take a step. While the record exists the pipeline cannot be marked as running, so no
 supervisor starts it, and its definition cannot change.
@@ -14,8 +15,9 @@ from __future__ import annotations
 import time
 from typing import Any, TypedDict
 
-from pipelines.metastore.command import put
+from pipelines.metastore.command import Change, put
 from pipelines.metastore.pipeline_body import revision_of
+from pipelines.metastore.removed_topics import without_undone_topics
 from pipelines.metastore.statement import ADD_QUERY, BEGIN, FAIL, GENERATION, PLAN, START, RewindStep, Statement
 from pipelines.metastore.validate import (
     DESIRED,
@@ -71,7 +73,18 @@ def decide_rewind(pipeline: str, step: RewindStep, snapshot: Definitions) -> Acc
     else:
         desired["state"] = RUNNING if desired.pop(RESUMES, False) else STOPPED
         desired[_ENDED_BY] = step.request_id
+        return Accepted((put(DESIRED, pipeline, desired), *_undone_topics(pipeline, rewind["plan"], snapshot)))
     return Accepted((put(DESIRED, pipeline, desired),))
+
+
+def _undone_topics(pipeline: str, plan: dict[str, Any] | None, snapshot: Definitions) -> list[Change]:
+    """The change of the definition for the sinks that were restored. An abandoned rewind may have restored only some."""
+    body = deployed_body(snapshot, pipeline)
+    if plan is None or not plan.get("removed") or "script" not in body:
+        return []
+    points = [each["point"] for each in plan["queries"] if each["query"] in plan["removed"]]
+    script = without_undone_topics(body["script"], points)
+    return [] if script == body["script"] else [put(PIPELINE, pipeline, {**body, "script": script})]
 
 
 def _begun(pipeline: str, step: RewindStep, desired: dict[str, Any], snapshot: Definitions) -> dict[str, Any]:
@@ -111,7 +124,9 @@ def require_allowed(statement: Statement, snapshot: Definitions, accepted: Accep
 
 
 def _is_part_of(rewind: UnfinishedRewind, statement: Statement) -> bool:
-    """Whether the statement is the plan's revert, or a report of the driver that is being stopped."""
+    """Whether the statement is one of its steps, the plan's revert, or a report of the driver that is being stopped."""
+    if statement.rewind is not None:
+        return True
     if rewind["plan"] is None:
         return statement.kind == ADD_QUERY
     return statement.reverts_to is not None and statement.reverts_to == rewind["plan"]["reverts_to"]

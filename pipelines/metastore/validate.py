@@ -112,6 +112,9 @@ class ExternalResources(ResultTopics, Protocol):
     def topic_id(self, topic: str) -> str:
         """The topic's id, empty if there is no such topic."""
 
+    def latest_time_ms(self, topic: str) -> int:
+        """The present, or a later time that no timestamp in the topic reaches."""
+
     def create_topics(self, pipeline: str, query: Query | Stage, generation: int = 0, /) -> StageEntry:
         """Create the stage's topics. Returns its entry for the definition: the plan and the topic ids."""
 

@@ -27,6 +27,7 @@ from pipelines.sql.planner.catalog import Relation
 from pipelines.sql.planner.defaults import with_defaults
 from pipelines.sql.planner.session_settings import PROPERTIES, apply_setting, known_name
 from pipelines.testing.topics import Stored
+from statestore.runtime.clock import now_ms
 
 TASKS = 1
 
@@ -100,6 +101,10 @@ class EveryTopic:
     def topic_id(self, topic: str) -> str:
         """Return the topic's name in place of a Kafka topic id, since tests have no real topics."""
         return topic
+
+    def latest_time_ms(self, topic: str) -> int:
+        """Return the present, since tests have no real topics."""
+        return now_ms()
 
     def create_topics(self, pipeline: str, plan: Query | Stage, generation: int = 0) -> StageEntry:
         """Create no topics, but return the metastore entry of a deployed stage, with topic names in place of topic ids.

@@ -239,6 +239,8 @@ class Script:
     idempotent: the queries whose function may get the same rows again, each as QUERY or QUERY=KEY[,KEY].
     destinations: where backfills write, by query.
     removed_topics: by query, each topic that it no longer reads, with the topic's id and the time of its removal in ms.
+        If the topic had a later timestamp by then, it is that instead.
+    added_topics: by query, each topic that a replacement has added, with that revision and its time in ms.
     """
 
     file: str
@@ -260,11 +262,12 @@ class Script:
     idempotent: tuple[str, ...] = ()
     destinations: Mapping[str, str] = field(default_factory=dict, hash=False)
     removed_topics: Mapping[str, tuple[tuple[str, str, int], ...]] = field(default_factory=dict, hash=False)
+    added_topics: Mapping[str, tuple[tuple[str, int, int], ...]] = field(default_factory=dict, hash=False)
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
-        learned = ("time_zone", "first_checkpoints", "spark_version", "exports", "removed_topics")
+        learned = ("time_zone", "first_checkpoints", "spark_version", "exports", "removed_topics", "added_topics")
         for optional in ("cloning", *BACKFILL_FIELDS, *learned):
             if not plain[optional]:
                 del plain[optional]

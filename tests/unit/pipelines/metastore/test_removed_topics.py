@@ -1,17 +1,21 @@
 """A script's definition lists the topics that its queries no longer read."""
 
 import json
+import uuid
 from dataclasses import asdict
 
 import pytest
 
-from pipelines.metastore.jobs import decide_job
-from pipelines.metastore.statement import Job, add_query, deploy_job
+from ops.undo.plan import QueryPlan, Request, RewindPlan
+from pipelines.delivery.restore.plan import Effect, SinkPlan
+from pipelines.metastore.decide import decide
+from pipelines.metastore.statement import BEGIN, END, PLAN, Job, RewindStep, add_query, deploy_job, rewind_step
 from pipelines.metastore.validate import PIPELINE
 from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
 from pipelines.plan.subscriptions import Subscriptions
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.testing.definitions import EveryTopic, Memory
+from statestore.snapshots.points import STOP, RestorePoint
 
 
 class Pipeline:
@@ -19,7 +23,7 @@ class Pipeline:
         self.memory, self.kafka, self.code = Memory(), EveryTopic(), 0
 
     def decide(self, statement):
-        self.memory.apply(decide_job(statement, statement.job, self.memory, self.kafka).changes)
+        self.memory.apply(decide(statement, self.memory, self.kafka).changes)
         script = Script.from_json(self.memory.get(PIPELINE, "p")["script"])
         return [topic for topic, _, _ in script.removed_topics.get("q", ())]
 
@@ -31,6 +35,16 @@ class Pipeline:
     def report(self, query, stages=()):
         script = Script("job.py", str(self.code)).to_json() | {"queries": [json.loads(json.dumps(query))]}
         return self.decide(add_query("p", Job(script, stages)))
+
+    def rewind(self, revision, at_ms=2**60, restored=("q",)):
+        """End a rewind to a point of this revision, which has restored the sinks of these queries."""
+        point = RestorePoint("q", at_ms, 0, revision, STOP)
+        queries = (QueryPlan(point, SinkPlan(Effect.REMOVED, "", ""), 0),)
+        plan = RewindPlan("id", "p", Request(at_ms), queries, removed=dict.fromkeys(restored, "")).to_json()
+        name = uuid.uuid4().hex
+        for action in (BEGIN, PLAN, END):
+            topics = self.decide(rewind_step("p", RewindStep(action, name, name, revision=self.code, plan=plan)))
+        return topics
 
 
 def query(topics, sink="parquet one", **fields):
@@ -48,6 +62,27 @@ def test_a_topic_is_listed_until_it_is_read_again(pipeline):
     assert ["a"] == pipeline.deploy(query("bc")) == pipeline.deploy(query("cb", "parquet two"))
     assert ["b"] == pipeline.deploy(query("ac"))
     assert [] == pipeline.deploy(query("abc"))
+
+
+def test_a_topic_is_listed_until_a_rewind_has_removed_all_its_rows(pipeline):
+    for topics in ("a", "ab", "abc", "a", "ab"):
+        pipeline.deploy(query(topics))
+    assert ["c", "b"] == pipeline.deploy(query("a")) == pipeline.rewind(4) == pipeline.rewind(3)
+    assert ["c", "b"] == pipeline.rewind(1, restored=()) == pipeline.rewind(0)
+    assert ["b"] == pipeline.rewind(2)
+    assert [] == pipeline.rewind(1)
+    pipeline.deploy(query("ab"))
+    assert ["b"] == pipeline.deploy(query("a")) == pipeline.rewind(7)
+    assert [] == pipeline.rewind(6)
+    pipeline.deploy(query("ad"))
+    assert ["d"] == pipeline.deploy(query("a"))
+    assert [] == pipeline.rewind(0, at_ms=1)
+
+
+def test_a_topic_that_came_back_keeps_its_first_rows_through_a_rewind(pipeline):
+    for topics in ("ab", "a", "ab"):
+        pipeline.deploy(query(topics))
+    assert ["b"] == pipeline.deploy(query("a")) == pipeline.rewind(2)
 
 
 def test_a_recreated_topic_does_not_bring_the_records_back(pipeline):
