@@ -10,10 +10,11 @@ from ops.actions.script_process import ScriptProcess
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.delivery.restore.base import Mark
 from pipelines.delivery.restore.plan import Effect, SinkPlan, unrestored_plan
-from pipelines.metastore.pipeline_body import PipelineBody
+from pipelines.metastore.function_calls import FunctionHistory, Objection
+from pipelines.metastore.pipeline_body import PipelineBody, empty_body
 from pipelines.metastore.registry import Registry
 from pipelines.plan.stage import Stage
-from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.scripts.deployment.definition import Script
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
 # How the names of a deduplication's stores begin. It is the only state of update mode that never updates a row.
@@ -27,7 +28,7 @@ def check_sink(
     mark: Mark | None,
     *,
     stages: Sequence[Stage] = (),
-    versions: Sequence[QueryRecord] = (),
+    versions: FunctionHistory | None = None,
 ) -> SinkPlan:
     """The plan for a query's sink, given its mark at the point. It changes nothing.
 
@@ -39,15 +40,20 @@ def check_sink(
     assert script.row.script is not None
     deployed = Script.from_json(script.row.script)
     record = next(each for each in deployed.queries if each.name == query)
-    # A replacement begins without the writes that were seen, and its code may not have run yet.
-    seen = [record] if record.writes else versions
+    history = versions or FunctionHistory.of({**empty_body(), "script": script.row.script}, query)
+    is_declared = query in by_query(upsert_keys(deployed.idempotent), deployed.queries)
+    objection = _objection(script, query, history, deployed.code) if is_declared else None
     unrestored = unrestored_plan(
         record.current[0],
         record.output_mode,
         updates_rows=any(not store.name.startswith(_DEDUPLICATION) for stage in stages for store in stage.stores),
-        is_idempotent=_is_idempotent(script, deployed, record, seen),
-        targets=list(dict.fromkeys(f"{kind} {target}" for each in seen for kind, target, *_ in each.writes)),
+        is_idempotent=is_declared and objection is None,
+        targets=list(dict.fromkeys(f"{kind} {target}" for kind, target, *_ in history.known_writes()["writes"])),
     )
+    if objection is not None:
+        why = f"--idempotent does not count, because the function {objection.reason}"
+        why += f"; {objection.hint}" if objection.hint else ""
+        unrestored = replace(unrestored, warnings=(why, *unrestored.warnings))
     if mark is None:
         return unrestored
     # Imported late, because it loads Spark.
@@ -61,32 +67,16 @@ def check_sink(
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
 
 
-def stored_records(body: PipelineBody, query: str) -> list[QueryRecord]:
-    """The query's records in the deployed script, and in the replaced ones that the definition still has.
-
-    One more has only the writes that were last seen, because the version that made them may no longer be stored.
-    """
-    scripts = [body["script"], *(each["script"] for each in body.get("earlier", ()))]
-    records = [each for script in scripts for each in Script.from_json(script).queries if each.name == query]
-    if seen := body.get("earlier_writes", {}).get(query):
-        writes = tuple((kind, target, guarantee, reason) for kind, target, guarantee, reason in seen["writes"])
-        blank = QueryRecord(query, "", "", "", "", "", "")
-        records.append(replace(blank, writes=writes, plain_appends=tuple(seen["plain_appends"])))
-    return records
+def stored_records(body: PipelineBody, query: str) -> FunctionHistory:
+    """What the definition says of the calls of the query's function."""
+    return FunctionHistory.of(body, query)
 
 
-def _is_idempotent(script: ScriptProcess, deployed: Script, record: QueryRecord, seen: Sequence[QueryRecord]) -> bool:
-    """Whether the query's function is declared idempotent, and neither its source nor a `seen` write shows otherwise."""
-    if record.name not in by_query(upsert_keys(deployed.idempotent), deployed.queries):
-        return False
-    # Imported late, because they load Spark.
-    from pipelines.admin.restore_sink import repeats_writes
-    from pipelines.backfill.scripts.function import appended_target
+def _objection(script: ScriptProcess, query: str, history: FunctionHistory, code: str) -> Objection | None:
+    # Imported late, because it loads Spark.
+    from pipelines.admin.restore_sink import function_objection
 
-    if any(map(appended_target, seen)):
-        return False
-    # A deploy reads the function's source only for a backfill, which a query that streams from a table cannot have.
-    return not record.tables or not script.call(record.name, repeats_writes)
+    return script.call(query, function_objection, history.own(code), history.earlier(code))
 
 
 def restore_sink(script: ScriptProcess, query: str, mark: Mark, rewind_id: str) -> str:

@@ -53,6 +53,7 @@ def schedule(
 
     New options replace the whole schedule. The pipeline keeps running, and its state is not touched.
     """
+    from ops.actions.function_warnings import function_warnings
     from pipelines.metastore.embedded import execute
     from pipelines.metastore.statement import schedule_backfill
     from pipelines.scripts.deployment.lineage import resolve_queries
@@ -76,6 +77,8 @@ def schedule(
     changed = (remove or wanted is not None) and execute(schedule_backfill(pipeline, wanted), settings).changed
     with registry_of(settings) as registry:
         found, warnings = current_schedule(settings, registry, pipeline)
+        if found is not None:
+            warnings += (f"For now, {each}." for each in function_warnings(registry, pipeline))
     dagster = reload_dagster(settings) if changed else ""
     if json:
         shown = None if found is None else found.to_json()

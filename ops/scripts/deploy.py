@@ -14,6 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO
 
+from ops.actions.function_warnings import function_warnings
 from ops.actions.replace import current_body
 from ops.drivers.driver_status import is_alive
 from ops.machine.environment import Progress, driver_environment, with_spark
@@ -136,7 +137,9 @@ def register_script(
     stored_code.renew_revisions(settings, registry, pipeline, found.script, archive)
     row = registry.pipeline(pipeline)
     assert row.script is not None
-    notices = dict.fromkeys((*found.notices, *_environment_notices(found, settings)))
+    notices = dict.fromkeys(
+        (*found.notices, *_environment_notices(found, settings), *function_warnings(registry, pipeline))
+    )
     done = Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes, found.evaluation)
     return replace(done, export_obstacles=found.export_obstacles)
 
@@ -191,7 +194,8 @@ def dry_run_script(request: Request, settings: Settings, registry: Registry) -> 
     changes = job_changes(request.pipeline, body, found.stages, fresh)
     if (before := registry.find(request.pipeline)) is not None:
         require_replays_unmerged(before, body, changes, settings)
-    return found, changes
+    notices = (*found.notices, *function_warnings(registry, request.pipeline, found.script))
+    return replace(found, notices=notices), changes
 
 
 def _fresh_names(request: Request, deployed: Script | None, stored: Iterable[str]) -> tuple[str, ...]:

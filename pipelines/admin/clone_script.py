@@ -188,6 +188,7 @@ class ScriptClone:
             writes=(),
             repeated_writes=(),
             plain_appends=(),
+            calls=None,
             outputs=(),
             locations=(),
             in_use=(),

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from pipelines.admin.script_query import FoundQuery
-from pipelines.backfill.scripts.appends import only_appends
-from pipelines.backfill.scripts.function import NotIdempotent, require_idempotent
+from pipelines.backfill.scripts.judgement import objection_to
 from pipelines.delivery.formats import CommitLog
 from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.restore.base import Mark, Restorable
 from pipelines.delivery.restore.marks import RESTORES, restorable_target
+from pipelines.metastore.function_calls import Calls, Objection, objection_of_calls
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lineage import location_of
 
@@ -29,17 +31,12 @@ def restore_marked(found: FoundQuery, mark: Mark, rewind_id: str) -> str:
         return _sink(found, mark, folder).restore(mark, _owner(found), found.checkpoint, rewind_id)
 
 
-def repeats_writes(found: FoundQuery) -> bool:
-    """Whether the source of the query's function shows that it appends, or relies on batch ids not to write twice."""
+def function_objection(found: FoundQuery, own: Calls, earlier: Sequence[Calls]) -> Objection | None:
+    """Why the query's function must not get old rows again, given its `own` calls and those of `earlier` revisions."""
     if found.frame is None or found.planned is None:
-        return False
-    function = found.planned.writer.function
-    try:
-        require_idempotent(function, found.record)
-    except NotIdempotent:
-        return True
-    with jvm.active(found.session):
-        return only_appends(found.frame, function)
+        # Its driver has read the source, and has recorded the outcome with its calls.
+        return objection_of_calls(own, earlier, reads_id=True)
+    return objection_to(found.planned.writer.function, found.frame, own, earlier)
 
 
 def _current_folder(found: FoundQuery, mark: Mark) -> Folder | None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import structlog
 from pyspark.sql import DataFrame
@@ -49,6 +49,20 @@ _TARGETS: dict[str, Callable[[Write, Call], FrameTarget]] = {
 _this_thread = threading.local()
 
 
+class CallObserver(Protocol):
+    """Learns what a function does in its calls."""
+
+    def before_call(self) -> None: ...
+
+    def before_write(self, write: Write) -> None: ...
+
+    def before_run_once(self) -> None: ...
+
+    def after_call(self, frame: DataFrame, batch_id: int) -> None:
+        """The function has returned, and has not caught the error of a write."""
+        ...
+
+
 class GuardedCallback:
     """Wraps a query's `foreachBatch` function, so that its appends are not repeated when a batch is replayed.
 
@@ -70,9 +84,11 @@ class GuardedCallback:
         kafka_aliases: Sequence[str] = (),
         on_write: OnWrite | None = None,
         failed_writes: FailedWrites | None = None,
+        observer: CallObserver | None = None,
     ) -> None:
         self.owner, self.exactly_once, self.kafka = owner, exactly_once, kafka
         self.kafka_aliases = tuple(kafka_aliases)
+        self.observer = observer
         self.secrets: set[str] = set()
         # State that the write targets keep between batches, such as producers.
         self.kept: dict[object, Any] = {}
@@ -126,10 +142,15 @@ class GuardedCallback:
             )
             batch, _ = self._call(frame, replace(call, token=_token(), may_be_replay=True))
         self._finished = (identity, batch_id)
-        self._failed_writes.add_batch(batch_id, batch.outcomes.by_target())
+        errors = batch.outcomes.by_target()
+        self._failed_writes.add_batch(batch_id, errors)
+        if self.observer is not None and not any(errors.values()):
+            self.observer.after_call(frame, batch_id)
         return batch
 
     def _call(self, frame: DataFrame, call: Call) -> tuple[RunningBatch, list[str]]:
+        if self.observer is not None:
+            self.observer.before_call()
         with closing(RunningBatch(self, call)) as batch:
             _this_thread.batch = batch
             try:
@@ -231,6 +252,8 @@ class RunningBatch:
             write.plain()
             return
         with self.outcomes.noting_write(write):
+            if self.callback.observer is not None:
+                self.callback.observer.before_write(write)
             self._write_to(write, *write.destination(self.callback.kept))
 
     def _write_to(self, write: Write, kind: str, name: str, target: str) -> None:

@@ -7,12 +7,11 @@ from typing import Any
 
 from pipelines.delivery.base import without_secrets
 from pipelines.delivery.formats import CommitLog, sink_format
+from pipelines.delivery.write_terms import AT_LEAST_ONCE as AT_LEAST_ONCE
+from pipelines.delivery.write_terms import IDEMPOTENT as IDEMPOTENT
 from pipelines.delivery.writer import Writer
 
 EXACTLY_ONCE = "exactly-once"
-# A replay repeats the write, with the same result.
-IDEMPOTENT = "idempotent"
-AT_LEAST_ONCE = "at-least-once"
 # For `foreachBatch`: each write in the function has its own guarantee.
 PER_WRITE = "per-write"
 NOT_DURABLE = "not-durable"

@@ -37,6 +37,8 @@ def run_once(engine: Engine, work: Work, *, name: str = "transaction", restore_d
     batch = running_batch()
     if batch is None:
         raise InvalidInput("run_once was called outside a foreachBatch function", hint="call it in that function")
+    if batch.callback.observer is not None:
+        batch.callback.observer.before_run_once()
     url = engine.url
     shown = f"{url.get_backend_name()}://{url.host or ''}/{url.database or ''} {name}"
     transaction = _Transaction(engine, work, batch.call, restore_deleted=restore_deleted)

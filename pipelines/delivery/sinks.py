@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import StructType
 
 from pipelines.delivery.base import Delivery, Sink, sink_failed
-from pipelines.delivery.callback import GuardedCallback, OnWrite
+from pipelines.delivery.callback import CallObserver, GuardedCallback, OnWrite
 from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.lake.sink import LakeSink
 from pipelines.delivery.lake.support import FORMATS, why_driver_cannot_write
@@ -34,6 +34,7 @@ def sink_of(
     kafka_aliases: Sequence[str] = (),
     on_write: OnWrite | None = None,
     failed_writes: FailedWrites | None = None,
+    observer: CallObserver | None = None,
     uses_arrow: bool = True,
 ) -> Sink:
     """Build the sink for a script's `writeStream` settings (`writer`). Nothing is written before it is opened.
@@ -58,6 +59,7 @@ def sink_of(
         kafka_aliases=kafka_aliases,
         on_write=on_write,
         failed_writes=failed_writes,
+        observer=observer,
     )
     return CallbackSink(session, schema, callback)
 

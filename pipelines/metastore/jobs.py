@@ -19,10 +19,10 @@ from typing import Any
 
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.fresh_starts import discarded_topics, fresh_queries, job_changes, without_starts, without_state
+from pipelines.metastore.function_calls import earlier_writes, has_calls
 from pipelines.metastore.generations import deleting_topics
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
-    SeenWrites,
     SourceEntry,
     StageEntry,
     all_entries,
@@ -57,6 +57,7 @@ _REPORTED = (
     "writes",
     "repeated_writes",
     "plain_appends",
+    "calls",
     "sources",
     "change_options",
     "outputs",
@@ -209,7 +210,8 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
 
 def _unseen(query: dict[str, Any]) -> dict[str, Any]:
     """The record of a query that the newest deploy has not seen, and of which it therefore expects nothing."""
-    return {field: value for field, value in query.items() if field != "locations"}
+    record = {field: value for field, value in query.items() if field != "locations"}
+    return record | {"calls": {}} if has_calls(query) else record
 
 
 def _with_learned(script: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
@@ -266,28 +268,19 @@ def _replaced(
     script = {**_with_learned(without_starts(job.script, fresh), old["script"]), "queries": records}
     script = with_removed_topics(old, script, revision_of(old) + 1, resources, fresh)
     body = next_revision({**body, "sources": _sources(read), "script": script, "earlier": earlier})
-    if seen := _seen_writes(old):
-        body["earlier_writes"] = seen
     body["replacement"] = {"revision": revision_of(body), "keeps_undelivered": job.keeps_undelivered}
     has_same_stages = all(entry in all_entries(body) for entry in all_entries(without_state(old, fresh)))
     if has_same_stages and all(script.get(each) == old["script"].get(each) for each in _COMPUTATION):
         body["replacement"]["code_revision"] = code_revision_of(old)
     body = with_history(old=old, new=body, reverts_to=statement.reverts_to)
+    if seen := earlier_writes(old, _kept_codes(body)):
+        body["earlier_writes"] = seen
     kept = {_archive_name(snapshot, pipeline, code) for code in _kept_codes(body) - {script["code"]}}
     new = code_name(pipeline, script["code"])
     unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]
     changes = [put(PIPELINE, pipeline, body), put(CODE, new, {"archive": job.archive}), *discarded]
     changes += [drop(CODE, name) for name in unused]
     return Accepted((*changes, *kept_topics([*read, *written], snapshot)), names)
-
-
-def _seen_writes(body: PipelineBody) -> dict[str, SeenWrites]:
-    """By query, the writes of the last version that made any. A rewind needs them until newer code has written."""
-    seen = dict(body.get("earlier_writes", {}))
-    for query in body["script"]["queries"]:
-        if query.get("writes"):
-            seen[query["name"]] = {"writes": query["writes"], "plain_appends": query.get("plain_appends", [])}
-    return seen
 
 
 def _kept_codes(body: PipelineBody) -> set[str]:

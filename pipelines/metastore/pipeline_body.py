@@ -65,11 +65,23 @@ class EarlierVersion(TypedDict):
     revision: int
 
 
+class EarlierCalls(TypedDict):
+    """The `Calls` of a replaced revision's function. They are superseded once later code has finished a call with rows."""
+
+    code: str
+    is_superseded: bool
+    calls: dict[str, Any]
+
+
 class SeenWrites(TypedDict):
-    """The writes that a query's function was last seen to make, as in its `QueryRecord`."""
+    """The writes that a query's function was last seen to make, as in its `QueryRecord`.
+
+    `revisions` has the calls that may rule out a repair (`function_calls.py`).
+    """
 
     writes: list[list[str]]
     plain_appends: list[str]
+    revisions: NotRequired[list[EarlierCalls]]
 
 
 class Replacement(TypedDict):

@@ -10,9 +10,9 @@ import structlog
 from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts import lineage
-from pipelines.backfill.scripts.appends import Append, append_of, only_appends
+from pipelines.backfill.scripts.appends import Append, append_of
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
-from pipelines.backfill.scripts.function import NotIdempotent, require_idempotent
+from pipelines.backfill.scripts.judgement import NotIdempotent, objection_to
 from pipelines.backfill.scripts.keyed import Keyed, group_columns, keyed_of
 from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.time_choice import inferred_time, named_time, sink_columns, traced_time
@@ -20,6 +20,7 @@ from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.backfill.scripts.trace import NotInPlace, Trace
 from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import is_callback
+from pipelines.metastore.function_calls import Calls, Certainty
 from pipelines.plan.backfills import DESTINATION, FUNCTION, KEYS, NONE, RANGE, BackfillPlan
 from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.flow_periods import NoBackfill
@@ -91,6 +92,11 @@ class ScriptQuery:
     def upsert_key(self) -> tuple[str, ...] | None:
         """The columns that `--idempotent` names for the query; None if it does not name the query."""
         return by_query(upsert_keys(self.script.idempotent), self._queries).get(self.name)
+
+    @property
+    def calls(self) -> Calls:
+        """What the calls of its function have shown in this revision."""
+        return Calls.of(vars(self.planned.record))
 
     @property
     def destination(self) -> str | None:
@@ -226,9 +232,10 @@ def _through_function(
         raise NotInPlace("the query has no foreachBatch function")
     if writer.output_mode == "complete":
         raise NotInPlace("in complete mode the function expects all groups in each call")
-    if only_appends(query.frame, writer.function):
-        raise NotIdempotent.of(query.planned.record, "appends its rows")
-    require_idempotent(writer.function, query.planned.record)
+    objection = objection_to(writer.function, query.frame, query.calls)
+    # Live calls may lift any other, so it rejects a backfill but no deploy.
+    if objection is not None and objection.certainty is Certainty.LASTING:
+        raise NotIdempotent.of(query.planned.record, objection.reason)
     _require_one_position(query, compiled)
 
     key = _key_positions(query, found)

@@ -16,6 +16,7 @@ from pipelines.backfill.scripts.trace import NotInPlace
 from pipelines.delivery.formats import sink_format
 from pipelines.delivery.guarantees import is_callback, is_file_format
 from pipelines.delivery.hadoop import table_format
+from pipelines.delivery.write_terms import APPENDING
 from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes import capture
 from pipelines.delivery.writes.base import Write
@@ -23,8 +24,6 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.spark.frames import cloned
 
 DELTA, JDBC = "delta", "jdbc"
-# Kinds of writes. For other connectors, such as Cassandra's, the mode `append` upserts.
-APPENDING = (JDBC, DELTA, "iceberg", "table", "files", "kafka", "sqlalchemy")
 _DATABASES = re.compile(r"jdbc:(postgresql|mysql|mariadb):", re.IGNORECASE)
 _LOGGING = {"debug", "info", "warning"}
 _LOGGERS = {"log", "logger", "logging"}
@@ -150,13 +149,14 @@ def _effects(statements: list[ast.stmt], batch: str) -> list[ast.stmt]:
             elif test not in is_empty or list(map(ast.unparse, inner)) != ["return"]:
                 found.append(each)
         elif not (
-            isinstance(each, ast.Expr) and (isinstance(each.value, ast.Constant) or _is_message(each.value, batch))
+            isinstance(each, ast.Expr) and (isinstance(each.value, ast.Constant) or is_message(each.value, batch))
         ):
             found.append(each)
     return found
 
 
-def _is_message(call: ast.expr, batch: str) -> bool:
+def is_message(call: ast.expr, batch: str) -> bool:
+    """Whether the expression only prints or logs. `batch` is the name of the function's DataFrame."""
     if not isinstance(call, ast.Call):
         return False
     owner, _, name = ast.unparse(call.func).rpartition(".")

@@ -17,7 +17,9 @@ from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.scripts.analysis import ScriptQuery, analysed, with_backfill
 from pipelines.backfill.scripts.appenders import appenders_of
+from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.backfill.scripts.first_time import first_times_s
+from pipelines.backfill.scripts.live_calls import LiveCalls
 from pipelines.backfill.scripts.on_spark import SparkBackfills
 from pipelines.backfill.scripts.run import script_backfill
 from pipelines.backfill.scripts.surroundings import Surroundings
@@ -33,10 +35,12 @@ from pipelines.delivery.stage import identity_of
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.data_starts import DataStarts, record_start
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
+from pipelines.metastore.function_calls import Calls, FunctionHistory
 from pipelines.metastore.pipeline_body import all_entries
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.standing_warnings import UNSAFE_WRITE, StandingWarning, StandingWarnings
 from pipelines.metastore.validate import deployed_body
 from pipelines.plan.backfills import backfill_plans
 from pipelines.scripts.compiler.catalyst import jvm
@@ -49,6 +53,7 @@ from pipelines.spark.streams import Execution
 from statestore.errors import Fenced
 
 log = structlog.get_logger()
+_REPORT_WAIT_S = 10.0
 
 
 class ScriptBackfills:
@@ -58,6 +63,7 @@ class ScriptBackfills:
         self, row: PipelineDefinition, script: Script, registry: Registry, settings: Settings, secrets: Secrets
     ) -> None:
         self.is_requested: Callable[[str], bool] = lambda _query: False
+        self._calls: dict[str, LiveCalls] = {}
         self._row, self._script, self._registry, self._settings, self._secrets = (
             row,
             script,
@@ -70,6 +76,23 @@ class ScriptBackfills:
         """The planned query, with its backfill plan in its record."""
         script = self._declared()
         return with_backfill(ScriptQuery(self._row.name, script, self._settings, frame, planned), self._secrets)
+
+    def follow_calls(self, planned: PlannedQuery, store: Callable[[str, Calls, float], None]) -> LiveCalls:
+        """The observer of a query's function. `store` gets the query, its calls, and how long to wait for the metastore."""
+        name, code = planned.record.name, self._script.code
+        # A batch that ends before its finding is stored would let a kill hide that finding from a repair.
+        declared = dict.fromkeys(upsert_keys(self._script.idempotent))
+        is_declared = name in by_query(declared, (*self._script.queries, planned.record))
+
+        def report(calls: Calls, rules_out_more: bool) -> None:
+            store(name, calls, _REPORT_WAIT_S if is_declared and rules_out_more else 0.0)
+
+        if name not in self._calls:
+            with self._registry.engine.connect() as connection:
+                history = FunctionHistory.of(deployed_body(Snapshot(connection), self._row.name), name)
+            self._calls[name] = LiveCalls(history.own(code), history.earlier(code), report, self._secrets.masked)
+        self._calls[name].follow(planned.writer.function)
+        return self._calls[name]
 
     def finish_exchange(self, frame: DataFrame, planned: PlannedQuery) -> None:
         """Before a query starts: finish what a killed backfill has left in the log of its file sink."""
@@ -162,12 +185,8 @@ class ScriptBackfills:
         location = own_checkpoint(session, query.planned.writer)
         if location is not None:
             identities = [*identities, *query_ids(Folder(session, location))]
-        # The stored record has the writes that the query's function was seen to make.
         script, rows = self._declared(), Recomputes(self._registry.engine)
-        record = query.planned.record
-        stored = next((each for each in script.queries if each.name == query.name), record)
-        record = replace(record, writes=stored.writes, plain_appends=stored.plain_appends)
-        planned = replace(query.planned, record=record)
+        planned = query.planned
         around = Surroundings(
             script.time_columns,
             identities,
@@ -183,7 +202,22 @@ class ScriptBackfills:
             partial(rows.forget_unfinished, query.pipeline, query.name),
             pipelines=self._registry.pipelines,
         )
+        if (seen := self._calls.get(query.name)) is not None:
+            planned = replace(planned, record=replace(planned.record, calls=seen.calls.to_json()))
+            on_unsafe = partial(self._note_unsafe, query.name, request, around.unfinished_ms)
+            around = replace(around, earlier_calls=seen.earlier, on_unsafe=on_unsafe)
         return script_backfill(replace(query, script=script, planned=planned), around, request, live)
+
+    def _note_unsafe(self, query: str, request: Request, unfinished_ms: int | None, reason: str) -> None:
+        """Warn of the range, and keep later repairs from calling the function."""
+        text = (
+            f"A backfill of {query} was refused half-way, because its function {self._secrets.masked(reason)}. "
+            "What it had deleted by then is missing. Deploy a function that upserts, and let it process a batch."
+        )
+        from_ms = request.from_ms if unfinished_ms is None else min(request.from_ms, unfinished_ms)
+        warning = StandingWarning(query, UNSAFE_WRITE, text, from_ms, request.to_ms, request.options.to_json())
+        StandingWarnings(self._registry.engine).add(self._row, warning)
+        self._calls[query].note_unsafe(reason)
 
     def _owners_of(self, identities: Sequence[str]) -> list[str]:
         """The queries on the engine, removed ones included, that have written under one of these ids."""

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from pipelines.backfill.scripts.appenders import Appender
+from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.registry import PipelineDefinition
 
 
@@ -25,6 +26,8 @@ class Surroundings:
     on_sending: gets the number of rows sent before a call with older rows, and returns whether no attempt got so far.
     unfinished_ms: the start of the earliest backfill that failed while it sent a stateless query's rows to the function.
     forget_unfinished: called once those need no repair, or cannot get one.
+    earlier_calls: what the calls of the query's function have shown in earlier revisions.
+    on_unsafe: gets the reason for which a call of the function was refused half-way.
     pipelines: lists all deployed pipelines.
     """
 
@@ -41,3 +44,5 @@ class Surroundings:
     unfinished_ms: int | None = None
     forget_unfinished: Callable[[], None] = lambda: None
     pipelines: Callable[[], Sequence[PipelineDefinition]] = tuple
+    earlier_calls: Sequence[Calls] = ()
+    on_unsafe: Callable[[str], None] = lambda _reason: None

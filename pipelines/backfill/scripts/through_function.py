@@ -14,6 +14,7 @@ from pipelines.backfill.results import Counted
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
 from pipelines.backfill.scripts.cut_rows import CutRows, Output
 from pipelines.backfill.scripts.function import BatchFunction
+from pipelines.backfill.scripts.judgement import NotIdempotent, objection_to
 from pipelines.backfill.scripts.last_rows import LastRows, has_key
 from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.recompute import FailingRows, Recomputation
@@ -52,12 +53,24 @@ class FunctionBackfill:
 
     def run(self) -> Steps:
         """Send the rows. Raises `InvalidInput`, or `Unavailable` if the function fails."""
+        self._require_no_objection()
         # This rejects a topic that lacks records, before they are read.
         self._times.starts(self._seconds)
         yield from self._times.extend_index()
         groups = self._found.groups
-        counts = yield from (self._without_state() if groups is None else self._groups(groups))
+        try:
+            counts = yield from (self._without_state() if groups is None else self._groups(groups))
+        finally:
+            # Also if the backfill is cancelled while it finishes its calls.
+            if self._function.unsafe:
+                self._around.on_unsafe(self._function.unsafe)
         return SentCounts(self._live.stages[0].tasks, **{"slices": 0, **counts})
+
+    def _require_no_objection(self) -> None:
+        planned = self._query.planned
+        found = objection_to(planned.writer.function, self._query.frame, self._query.calls, self._around.earlier_calls)
+        if found is not None and found.stops_backfills:
+            raise NotIdempotent.of(planned.record, found.reason, found.hint)
 
     def _groups(self, keys: Sequence[int]) -> Counted:
         """Correct the open state first. Any group that a live batch updates after that is right without being sent."""

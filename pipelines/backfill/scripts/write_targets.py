@@ -7,11 +7,12 @@ id. A target that it names again is stable.
 from __future__ import annotations
 
 import threading
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
-from pipelines.backfill.scripts.appends import APPENDING
+from pipelines.backfill.scripts.lineage import identities, references
 from pipelines.backfill.scripts.time_column import quoted
 from pipelines.delivery.base import secret_values
+from pipelines.delivery.write_terms import APPENDING
 from pipelines.delivery.writes.base import Write
 from pipelines.scripts.compiler.catalyst import jvm
 
@@ -49,7 +50,7 @@ class WriteTargets:
 
     def require_stable(self, write: Write, name: str) -> None:
         """Raise `Withheld` unless calls with two ids have named the write's target, and it follows no withheld write."""
-        target, thread = _target_of(write), threading.current_thread()
+        target, thread = target_of(write, _partition_values), threading.current_thread()
         with self._lock:
             if target in self._named_before and target not in self._stable:
                 self._stable.add(target)
@@ -62,17 +63,36 @@ class WriteTargets:
                 raise Withheld if thread is self._caller else WithheldInThread
 
 
-def _target_of(write: Write) -> Hashable:
-    """All that decides which stored rows a write replaces."""
+def target_of(write: Write, partitions: Callable[[Write], tuple[str, ...]]) -> Hashable:
+    """All that decides which stored rows a write replaces. Its `repr` is the same in every process."""
     destination = write.destination({})
     if destination[0] in APPENDING:
-        return destination, write.option("replacewhere"), _partitions(write)
+        return destination, write.option("replacewhere"), partitions(write)
     # Any option of another connector may name its table.
     secrets = secret_values(write.options)
-    return destination, frozenset(each for each in write.options.items() if each[1] not in secrets)
+    return destination, tuple(sorted(each for each in write.options.items() if each[1] not in secrets))
 
 
-def _partitions(write: Write) -> frozenset[str]:
+def partition_expressions(write: Write) -> tuple[str, ...]:
+    """The SQL from which the function computes a write's partition columns. Unlike their values, it costs no Spark job."""
+    if not (columns := _partition_columns(write)):
+        return ()
+    plan = jvm.analyzed(write.frame.select(*map(quoted, columns)))
+    aliases = {jvm.identity(each): each.child() for each in jvm.expressions_of(plan, "ALIAS")}
+    wanted, found = identities(jvm.items(plan.output())), []
+    while wanted:
+        if (expression := aliases.pop(wanted.pop(), None)) is not None:
+            found.append(str(expression.sql()))
+            wanted |= references(expression)
+    return tuple(sorted(found))
+
+
+def _partition_values(write: Write) -> tuple[str, ...]:
+    columns = _partition_columns(write)
+    return tuple(sorted(map(repr, write.frame.select(*map(quoted, columns)).distinct().collect() if columns else ())))
+
+
+def _partition_columns(write: Write) -> list[str]:
     frame, catalog = write.frame, write.frame.sparkSession.catalog
     names = [name for method, given in write.layout if method == "partitionBy" for name in jvm.items(given[0])]
     if not names and write.table is not None and catalog.tableExists(write.table):
@@ -80,5 +100,4 @@ def _partitions(write: Write) -> frozenset[str]:
         # `insertInto` matches columns by position.
         own = frame.columns if write.is_insert else [each.name for each in stored]
         names = [name for name, column in zip(own, stored, strict=False) if column.isPartition]
-    present = [name for name in frame.columns if name.lower() in map(str.lower, names)]
-    return frozenset(map(repr, frame.select(*map(quoted, present)).distinct().collect() if present else ()))
+    return [name for name in frame.columns if name.lower() in map(str.lower, names)]

@@ -265,7 +265,7 @@ class Launcher:
             for each, (_, program) in zip(deployed, compiled.stages, strict=False)
         ]
         if compiled.delivered is not None and len(deployed) > len(stages):
-            options = {"uses_arrow": self._settings.script_arrow, **self._guarding(name, session)}
+            options = {"uses_arrow": self._settings.script_arrow, **self._guarding(planned, session)}
             sink = query_sink(session, planned, lambda: query_driver.stages[0].newest, **options)
             sink.open()
             mark = partial(delivered_mark, job_session(session), planned.writer, deployed[-1], self._settings)
@@ -351,7 +351,7 @@ class Launcher:
             points.before_start()
         if own_agent():
             self._record_checkpoint(name, location)
-        callback = GuardedCallback(writer.function, **self._guarding(name, session)) if is_callback(writer) else None
+        callback = GuardedCallback(writer.function, **self._guarding(planned, session)) if is_callback(writer) else None
         arrow = ArrowBatches(name, frame, writer, self._settings, self._secrets.masked)
         if callback is not None:
             native.foreachBatch(working_for(name)(arrow.checked(callback)))
@@ -417,7 +417,9 @@ class Launcher:
             else engine_starts(query_driver[0].stage for query_driver in self._deployed.values())
         )
 
-    def _guarding(self, query: str, session: SparkSession) -> dict[str, Any]:
+    def _guarding(self, planned: PlannedQuery, session: SparkSession) -> dict[str, Any]:
+        query, is_followed = planned.record.name, self.reports_writes and is_callback(planned.writer)
+
         def on_write(seen: SeenWrite) -> None:
             if self.reports_writes:
                 self.writes.report(query, seen.to_json())
@@ -429,5 +431,6 @@ class Launcher:
             "kafka": self._settings.kafka_config(),
             "kafka_aliases": self._settings.kafka_aliases,
             "on_write": on_write,
+            "observer": self.backfills.follow_calls(planned, self.writes.report_calls) if is_followed else None,
             "failed_writes": self.failed_writes.setdefault(query, FailedWrites(query, self._secrets.masked)),
         }

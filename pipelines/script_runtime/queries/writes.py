@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
@@ -12,7 +13,8 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import AT_LEAST_ONCE
 from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.embedded import execute
-from pipelines.metastore.statement import Job, add_query
+from pipelines.metastore.function_calls import Calls
+from pipelines.metastore.statement import Job, Statement, add_query
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 
 # A function may write to a new folder in every batch, and each report is a command in the log.
@@ -22,7 +24,7 @@ _REPORTS_MAX = 20
 class WriteReports:
     """Records in the metastore what a script's `foreachBatch` functions write to, and how often writes are repeated.
 
-    It does so in the background, so that a batch never waits for the metastore.
+    It does so in the background, so that a batch does not wait for the metastore.
     """
 
     def __init__(self, pipeline: str, script: Script, settings: Settings) -> None:
@@ -35,6 +37,7 @@ class WriteReports:
         }
         self._plain_appends = {query.name: list(query.plain_appends) for query in script.queries}
         self._records = {query.name: query for query in script.queries}
+        self._calls: dict[str, Calls] = {}
         self._lineage_reports: Counter[str] = Counter()
         self._reports = ReportQueue(pipeline)
 
@@ -106,6 +109,26 @@ class WriteReports:
             targets.append(target)
             self._put(query, plain_appends=list(targets))
 
+    def report_calls(self, query: str, calls: Calls, timeout_s: float) -> None:
+        """Queue a report of a function's calls, unless it is queued or stored, and wait up to `timeout_s` for it."""
+        if self._calls.get(query) == calls:
+            return
+        self._calls[query] = calls
+        statement, ended = self._statement(queries=[{"name": query, "calls": calls.to_json()}]), threading.Event()
+
+        def send() -> None:
+            try:
+                execute(statement, self._settings)
+            except Exception:
+                # The next call of the function reports them again.
+                self._calls.pop(query, None)
+                raise
+            finally:
+                ended.set()
+
+        self._reports.put(send)
+        ended.wait(timeout_s)
+
     def report_zone(self, zone: str) -> None:
         """Queue a report of the time zone in which a script that has none stored is running. Later drivers use it."""
         self._send(queries=[], time_zone=zone)
@@ -114,8 +137,10 @@ class WriteReports:
         self._send(queries=[{"name": query, **fields}])
 
     def _send(self, **fields: object) -> None:
-        script = self._script.to_json() | fields
-        self._reports.put(partial(execute, add_query(self._pipeline, Job(script, ())), self._settings))
+        self._reports.put(partial(execute, self._statement(**fields), self._settings))
+
+    def _statement(self, **fields: object) -> Statement:
+        return add_query(self._pipeline, Job(self._script.to_json() | fields, ()))
 
     def close(self, timeout_s: float) -> None:
         """Wait until the queued reports have been written to the metastore."""

@@ -75,6 +75,7 @@ class QueryRecord:
     writes: kind, target, guarantee and reason of each write that its `foreachBatch` function was seen to make.
     repeated_writes: kind, target and count of the writes that a retried batch repeated, and so may have duplicated.
     plain_appends: the targets of the at-least-once `writes`, except of those that only create their target.
+    calls: the fields of its function's `Calls` in this revision. None until a driver of 0.8.0 or later has found any.
     latest_offsets: the topics that it reads from `latest`, each with its end offsets when the query was registered.
         None if an earlier release registered it.
     backfill: the fields of its `BackfillPlan`. Empty if an earlier release registered it.
@@ -130,6 +131,8 @@ class QueryRecord:
     def verdict(self) -> ReplayVerdict | None:
         """What its plan allowed when it was last deployed or started; None if that is not recorded."""
         return ReplayVerdict.from_json(self.replay) if self.replay else None
+
+    calls: Mapping[str, Any] | None = field(default=None, hash=False)
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -286,6 +289,8 @@ class Script:
             ):
                 if not query[optional]:
                     del query[optional]
+            if query["calls"] is None:
+                del query["calls"]
             if query["differences"] is None:
                 del query["differences"]
         return plain

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from ops.actions.rewind_readers import require_no_stream, with_spark_readers
-from ops.actions.rewind_sinks import check_sink, stored_records
-from ops.actions.script_process import ScriptProcess
+from ops.actions.rewind_sinks import check_sink
 from pipelines.delivery.removed_files import Change
 from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
+from pipelines.metastore.function_calls import Calls, FunctionHistory
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.metastore.validate import PIPELINE
@@ -22,17 +22,48 @@ from pipelines.testing.definitions import EveryTopic, Memory
 from statestore.errors import InvalidInput
 
 WRITER = SimpleNamespace(name="other", script=None, revisions=[None])
+DECLARED = {"sink": "foreachBatch save", "idempotent": ("q",)}
+FINISHED, APPENDS = Calls(has_finished=True).to_json(), Calls(unsafe="appends to /lake/a").to_json()
 
 
-def row_of(idempotent=(), **fields):
+def row_of(idempotent=(), code="", **fields):
     record = replace(QueryRecord("q", SPARK, "", "", "", "", ""), **fields)
-    script = Script("job.py", "", queries=(record,), idempotent=idempotent)
+    script = Script("job.py", code, queries=(record,), idempotent=idempotent)
     return SimpleNamespace(name="p", script=script.to_json(), revisions=[None])
 
 
-def plan_of(stores=("aggregate-1",), versions=(), **fields):
+def call_without_source(_query, function, *arguments):
+    """As for a query that the script starts only after its first wait."""
+    return function(SimpleNamespace(frame=None), *arguments)
+
+
+def plan_of(stores=("aggregate-1",), history=None, **fields):
     stages = [SimpleNamespace(stores=tuple(map(NamedStore, stores)))]
-    return check_sink(ScriptProcess(None, row_of(**fields), print), None, "q", None, stages=stages, versions=versions)
+    script = SimpleNamespace(row=row_of(**fields), call=call_without_source)
+    return check_sink(script, None, "q", None, stages=stages, versions=history)
+
+
+class Revisions:
+    """The stored definition of a pipeline whose function is declared idempotent."""
+
+    def __init__(self):
+        self._memory = Memory()
+
+    @property
+    def body(self):
+        return self._memory.get(PIPELINE, "p")
+
+    def deploy(self, code, *, starts_query=True, **seen):
+        script = json.loads(json.dumps(row_of(code=code, **DECLARED, **seen).script))
+        script["queries"] *= starts_query
+        replaces = self.body is not None
+        statement = deploy_job("p", Job(script, (), is_changed=replaces), replaces=replaces)
+        self._memory.apply(decide_job(statement, statement.job, self._memory, EveryTopic()).changes)
+        return self.plan(code)
+
+    def plan(self, code):
+        """For a rewind after which this code runs."""
+        return plan_of(history=FunctionHistory.of(self.body, "q"), code=code, **DECLARED)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +98,8 @@ def test_the_plan_warns_of_outside_streams_if_it_removes_rows():
 
 @pytest.mark.parametrize(("declared", "repeats"), [((), True), (("other",), True), (("q=id",), False)])
 def test_a_functions_plan_lists_its_targets_and_warns_of_merges(declared, repeats):
-    plan = plan_of(sink="foreachBatch save", idempotent=declared, writes=(("delta", "/lake/a", "idempotent", ""),))
+    writes = (("delta", "/lake/a", "idempotent", ""),)
+    plan = plan_of(sink="foreachBatch save", idempotent=declared, writes=writes, calls=FINISHED)
     warnings = "\n".join(plan.warnings)
     assert repeats == plan.needs_allow_repeats == ("run_once" in warnings)
     assert "delta /lake/a" in warnings and "MERGE that only inserts" in warnings
@@ -79,39 +111,57 @@ def test_a_declaration_counts_under_the_scripts_name_unless_the_function_appends
     assert plan_of(**declared, writes=(("delta", "/lake/a", "exactly-once", ""),)).needs_allow_repeats
 
 
-def test_an_append_of_replaced_code_counts_until_the_new_code_has_written():
-    declared = {"sink": "foreachBatch save", "idempotent": ("q",)}
-    replaced = row_of(**declared, writes=(("delta", "/lake/a", "exactly-once", ""),))
-    versions = stored_records({"script": row_of(**declared).script, "earlier": [{"script": replaced.script}]}, "q")
-    plan = plan_of(versions=versions, **declared)
-    assert plan.needs_allow_repeats and "delta /lake/a" in plan.warnings[0]
-    merges = (("delta", "/lake/a", "idempotent", ""),)
-    assert not plan_of(versions=versions, **declared, writes=merges).needs_allow_repeats
+def test_an_append_of_code_that_release_0_6_replaced_counts_until_the_new_code_has_finished_a_call():
+    earlier = [{"script": row_of(**DECLARED, writes=(("delta", "/lake/a", "exactly-once", ""),)).script}]
+    for calls in (None, FINISHED):
+        history = FunctionHistory.of({"script": row_of(**DECLARED, calls=calls).script, "earlier": earlier}, "q")
+        plan = plan_of(history=history, **DECLARED)
+        assert (calls is None) == plan.needs_allow_repeats == ("/lake/a" in plan.warnings[0])
 
 
 @pytest.mark.parametrize("codes", ["ab", "abc", "aba", "aa"], ids=["once", "twice", "revert", "variable"])
 @pytest.mark.parametrize("guarantee", ["exactly-once", "at-least-once"])
-def test_an_append_counts_through_any_replacements_that_have_not_written(codes, guarantee):
-    memory, declared = Memory(), {"sink": "foreachBatch save", "idempotent": ("q",)}
-
-    def deploy(code, replaces=True, **seen):
-        script = json.loads(json.dumps(row_of(**declared, **seen).script | {"code": code}))
-        statement = deploy_job("p", Job(script, (), is_changed=replaces), replaces=replaces)
-        memory.apply(decide_job(statement, statement.job, memory, EveryTopic()).changes)
-        return plan_of(versions=stored_records(memory.get(PIPELINE, "p"), "q"), **declared)
-
-    deploy(codes[0], False, writes=(("delta", "/lake/a", guarantee, ""),), plain_appends=("/lake/a",))
+def test_an_append_counts_through_any_replacements_that_have_not_finished_a_call(codes, guarantee):
+    revisions = Revisions()
+    revisions.deploy(codes[0], writes=(("delta", "/lake/a", guarantee, ""),), plain_appends=("/lake/a",))
     for code in codes[1:]:
-        plan = deploy(code)
-        assert plan.needs_allow_repeats and "delta /lake/a" in plan.warnings[0]
-    deploy("merges", writes=(("delta", "/lake/a", "idempotent", ""),))
-    assert not deploy("later").needs_allow_repeats
+        plan = revisions.deploy(code)
+        assert plan.needs_allow_repeats and "appends to /lake/a; let the new code process a batch" in plan.warnings[0]
+    half_way = Calls(target="/staging", reads_id=False).to_json()
+    assert revisions.deploy(
+        "fails", writes=(("delta", "/staging", "idempotent", ""),), calls=half_way
+    ).needs_allow_repeats
+    assert revisions.deploy("has not run").needs_allow_repeats
+    assert not revisions.deploy("merges", calls=FINISHED).needs_allow_repeats
+    assert not revisions.deploy("later").needs_allow_repeats
 
 
-@pytest.mark.parametrize("appends", [True, False])
-def test_the_source_of_a_function_that_streams_from_a_table_is_checked(appends):
-    row = row_of(("q",), sink="foreachBatch save", sources=(("table", "s3://lake/orders"),))
-    assert appends == check_sink(SimpleNamespace(row=row, call=lambda *_: appends), None, "q", None).needs_allow_repeats
+def test_a_revert_is_judged_by_the_calls_of_its_own_code_and_of_the_deployed_one():
+    revisions = Revisions()
+    revisions.deploy("merges")
+    revisions.deploy("appends", calls=APPENDS)
+    assert revisions.plan("merges").needs_allow_repeats
+    revisions.deploy("merges again", calls=FINISHED)
+    assert (False, True) == tuple(revisions.plan(code).needs_allow_repeats for code in ("merges", "appends"))
+    assert revisions.deploy("appends").needs_allow_repeats
+
+
+def test_the_calls_of_a_query_that_a_deploy_has_not_seen_are_those_of_earlier_code():
+    revisions = Revisions()
+    revisions.deploy("a", calls=APPENDS)
+    assert "in an earlier one" in revisions.deploy("b", starts_query=False).warnings[0]
+
+
+def test_what_is_kept_of_earlier_calls_does_not_grow_with_the_revisions():
+    revisions = Revisions()
+    for number in range(40):
+        revisions.deploy(str(number), calls=APPENDS)
+    assert len(revisions.body["earlier_writes"]["q"]["revisions"]) <= len(revisions.body["history"])
+
+
+def test_the_folders_that_an_earlier_release_has_seen_may_change_with_the_batch_id():
+    writes = tuple(("files", f"/out/batch={number}", "idempotent", "") for number in (0, 1))
+    assert plan_of(**DECLARED, writes=writes).needs_allow_repeats
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,9 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.errors import StreamingQueryException
 
-from pipelines.admin.restore_sink import repeats_writes
+from pipelines.admin.restore_sink import function_objection
 from pipelines.delivery.writer import Writer
+from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.reads.backlog import BacklogReader
 from pipelines.script_runtime.queries import spark_points
@@ -184,8 +185,7 @@ def test_a_functions_source_shows_that_it_would_write_twice(job_of, tmp_path):
     for function in (overwrites, appends, appends_once_per_id):
         job.sink = function
         job.run()
-        job.replace(writes=(), plain_appends=())
-        assert (function is not overwrites) == job.call(QUERY, repeats_writes)
+        assert (function is not overwrites) == bool(job.call(QUERY, function_objection, Calls(), ()))
 
 
 def test_a_point_is_refused_if_its_kafka_input_or_its_checkpoint_is_gone(job_of):

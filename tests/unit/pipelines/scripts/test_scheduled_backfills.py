@@ -9,12 +9,11 @@ import pytest
 from ops.dagster.catalogue import pipeline_assets
 from ops.dagster.deployed import Deployed
 from pipelines.backfill import first_offsets
-from pipelines.backfill.scripts.function import require_idempotent
+from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.schedules import parse_schedule
 from pipelines.scripts.deployment.definition import QueryRecord, Script
-from statestore.errors import InvalidInput
 
 RECORD = QueryRecord("q", "spark", "", "", "foreachBatch save", "per-write", "", ("orders",))
 
@@ -50,16 +49,13 @@ def test_only_a_backfill_that_failed_after_a_call_needs_a_repair(tmp_path):
 
 def test_an_append_of_a_live_call_rules_out_the_function():
     writes = (("jdbc", "staging", "idempotent", ""), ("org.apache.spark.sql.cassandra", "t", "at-least-once", ""))
-    require_idempotent(print, replace(RECORD, writes=writes))
-    with pytest.raises(InvalidInput, match="function save appends to audit"):
-        require_idempotent(print, replace(RECORD, writes=(*writes, ("jdbc", "audit", "exactly-once", ""))))
+    assert not Calls.of({"writes": writes}).unsafe
+    assert "appends to audit" == Calls.of({"writes": (*writes, ("jdbc", "audit", "exactly-once", ""))}).unsafe
 
 
 def test_a_plain_append_is_told_from_a_write_that_creates_its_target_whatever_their_reasons_say():
-    record = replace(RECORD, writes=(("delta", "/t", "at-least-once", "any words"),))
-    require_idempotent(print, record)
-    with pytest.raises(InvalidInput, match="appends to /t"):
-        require_idempotent(print, replace(record, plain_appends=("/t",)))
+    record = {"writes": [("delta", "/t", "at-least-once", "any words")]}
+    assert ("", "appends to /t") == (Calls.of(record).unsafe, Calls.of({**record, "plain_appends": ["/t"]}).unsafe)
 
 
 def test_a_query_is_scheduled_or_says_why_not():
