@@ -11,7 +11,7 @@ from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.delivery.restore.base import Mark
 from pipelines.delivery.restore.plan import Effect, SinkPlan, unrestored_plan
 from pipelines.metastore.function_calls import FunctionHistory, Objection
-from pipelines.metastore.pipeline_body import PipelineBody, empty_body
+from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import Registry
 from pipelines.plan.stage import Stage
 from pipelines.scripts.deployment.definition import Script
@@ -28,19 +28,19 @@ def check_sink(
     mark: Mark | None,
     *,
     stages: Sequence[Stage] = (),
-    versions: FunctionHistory | None = None,
+    history: FunctionHistory | None = None,
 ) -> SinkPlan:
     """The plan for a query's sink, given its mark at the point. It changes nothing.
 
     stages: the query's, if it runs on the engine.
-    versions: its `stored_records`.
+    history: that of its function, from the current definition. Without it, only the script's own record counts.
 
     Raises `InvalidInput` if the sink's rows would have to be removed, and cannot be.
     """
     assert script.row.script is not None
     deployed = Script.from_json(script.row.script)
     record = next(each for each in deployed.queries if each.name == query)
-    history = versions or FunctionHistory.of({**empty_body(), "script": script.row.script}, query)
+    history = history or FunctionHistory.of({**empty_body(), "script": script.row.script}, query)
     is_declared = query in by_query(upsert_keys(deployed.idempotent), deployed.queries)
     objection = _objection(script, query, history, deployed.code) if is_declared else None
     unrestored = unrestored_plan(
@@ -65,11 +65,6 @@ def check_sink(
     location, text = checked
     require_no_stream(registry, script.row, query, location)
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
-
-
-def stored_records(body: PipelineBody, query: str) -> FunctionHistory:
-    """What the definition says of the calls of the query's function."""
-    return FunctionHistory.of(body, query)
 
 
 def _objection(script: ScriptProcess, query: str, history: FunctionHistory, code: str) -> Objection | None:

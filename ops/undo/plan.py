@@ -117,7 +117,7 @@ class QueryPlan:
         return [
             f"Query {self.query} goes back to {timestamp(point.at_ms)} UTC ({place}).",
             *([f"  It reads {counted(self.offsets_again, 'offset')} again."] if self.offsets_again else []),
-            f"  Sink {self.sink.sink}: {self.sink.text}.",
+            *(f"  Sink {each.sink}: {each.text}." for each in (self.sink, *self.sink.copies)),
             *(f"  Note: {note}." for note in (*self.sink.warnings, *self.notes)),
             *(f"  {each.query} can lose rows or get others: {each.reason}." for each in self.differences),
         ]

@@ -7,7 +7,8 @@ from functools import cached_property
 
 from ops.actions.replace import current_body
 from ops.actions.rewind_readers import definitions_with, with_spark_readers
-from ops.actions.rewind_sinks import check_sink, stored_records
+from ops.actions.rewind_sinks import check_sink
+from ops.actions.rewind_sql_sinks import sql_copies
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
@@ -21,6 +22,7 @@ from pipelines.admin.rewind_backfills import backfill_refusal, owed_backfills
 from pipelines.config.settings import Settings
 from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
+from pipelines.metastore.function_calls import FunctionHistory
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.replay import Cause
 from pipelines.plan.sink import SQL_SINK
@@ -152,13 +154,15 @@ class RewindableQuery:
         if self.row.script is not None:
             topic = self.record.topic
             stages = [each.stage for each in self.stages]
-            versions = stored_records(current_body(self.settings, self.registry, self.row.name), self.name)
-            plan = check_sink(script, self.registry, self.name, point.sink, stages=stages, versions=versions)
+            history = FunctionHistory.of(current_body(self.settings, self.registry, self.row.name), self.name)
+            plan = check_sink(script, self.registry, self.name, point.sink, stages=stages, history=history)
         else:
             query = result_query(self.stages[-1].stage)
             assert query is not None
             topic = query.output_topic
             plan = sql_sink_plan(topic, is_table=query.changelog or not query.stateless)
+            copies = sql_copies(self.settings, self.registry.pipeline(self.row.name), self.row, topic)
+            plan = replace(plan, copies=copies)
         return with_spark_readers(self.registry, self.row, plan, topic) if topic else plan
 
 

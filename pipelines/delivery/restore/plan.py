@@ -26,12 +26,16 @@ class Effect(StrEnum):
 
 @dataclass(frozen=True)
 class SinkPlan:
-    """A sink's part of a rewind's plan. `text` says the `effect` in words. Nothing here holds a secret."""
+    """A sink's part of a rewind's plan. `text` says the `effect` in words. Nothing here holds a secret.
+
+    copies: the plans of the SQL sinks that copy this one, which is a result topic.
+    """
 
     effect: Effect
     sink: str
     text: str
     warnings: tuple[str, ...] = ()
+    copies: tuple[SinkPlan, ...] = ()
 
     @property
     def removes_rows(self) -> bool:
@@ -40,15 +44,17 @@ class SinkPlan:
 
     @property
     def needs_allow_repeats(self) -> bool:
-        """Whether the user has to accept that rows come twice."""
-        return self.effect is Effect.REPEATED
+        """Whether the user has to accept that rows stay, or come twice."""
+        return any(each.effect is Effect.REPEATED for each in (self, *self.copies))
 
     def to_json(self) -> dict[str, Any]:
-        return {"effect": self.effect.value, "sink": self.sink, "text": self.text, "warnings": list(self.warnings)}
+        own = {"effect": self.effect.value, "sink": self.sink, "text": self.text, "warnings": list(self.warnings)}
+        return {**own, "copies": [each.to_json() for each in self.copies]} if self.copies else own
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> SinkPlan:
-        return cls(Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"]))
+        copies = tuple(map(cls.from_json, fields.get("copies", ())))
+        return cls(Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"]), copies)
 
 
 def sql_sink_plan(topic: str, *, is_table: bool) -> SinkPlan:

@@ -10,6 +10,7 @@ import pytest
 
 from ops.actions.rewind_readers import require_no_stream, with_spark_readers
 from ops.actions.rewind_sinks import check_sink
+from ops.actions.rewind_sql_sinks import sql_copies
 from pipelines.delivery.removed_files import Change
 from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.metastore.function_calls import Calls, FunctionHistory
@@ -18,6 +19,7 @@ from pipelines.metastore.statement import Job, deploy_job
 from pipelines.metastore.validate import PIPELINE
 from pipelines.plan.stage import NamedStore
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.sql import parse_pipeline
 from pipelines.testing.definitions import EveryTopic, Memory
 from statestore.errors import InvalidInput
 
@@ -40,7 +42,7 @@ def call_without_source(_query, function, *arguments):
 def plan_of(stores=("aggregate-1",), history=None, **fields):
     stages = [SimpleNamespace(stores=tuple(map(NamedStore, stores)))]
     script = SimpleNamespace(row=row_of(**fields), call=call_without_source)
-    return check_sink(script, None, "q", None, stages=stages, versions=history)
+    return check_sink(script, None, "q", None, stages=stages, history=history)
 
 
 class Revisions:
@@ -206,6 +208,24 @@ def test_results_come_twice_for_a_query_on_spark_that_reads_their_topic(reads):
     assert corrected == with_spark_readers(registry, WRITER, corrected, "subtotals")
     plan = with_spark_readers(registry, WRITER, corrected, "totals")
     assert plan.needs_allow_repeats and plan.warnings[0].endswith("p.q")
+
+
+def test_the_plan_of_a_sql_query_has_each_sink_that_copies_its_topic(monkeypatch):
+    sql = """CREATE STREAM sales (shop STRING, n BIGINT) WITH (kafka_topic='sales', value_format='json');
+        CREATE STREAM copied WITH (kafka_topic='copied', sink='lake') AS SELECT n FROM sales;
+        CREATE TABLE totals WITH (kafka_topic='totals', sink='db') AS SELECT shop, SUM(n) AS n FROM sales GROUP BY shop;"""
+    sinks = [SimpleNamespace(stage=each) for each in parse_pipeline(sql, pipeline="p").sinks]
+    settings = SimpleNamespace(sinks={"lake": "delta+s3://lake", "db": "postgresql://me:hunter2@host/db"})
+    monkeypatch.setattr("ops.actions.rewind_sql_sinks.deployed_stages", list)
+
+    def planned(topic, replaying):
+        plan = replace(sql_sink_plan(topic, is_table=True), copies=sql_copies(settings, sinks, replaying, topic))
+        assert plan == SinkPlan.from_json(plan.to_json())
+        return [each.sink for each in plan.copies], plan.needs_allow_repeats
+
+    assert (["delta lake.copied"], True) == planned("copied", sinks)
+    assert (["postgresql db.totals"], False) == planned("totals", sinks)
+    assert (["postgresql db.totals"], True) == planned("totals", [])
 
 
 def test_undone_changes_leave_the_appended_files_in_their_order():

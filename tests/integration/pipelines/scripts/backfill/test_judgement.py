@@ -172,7 +172,7 @@ class DeclaredJob(SparkJob):
 
     def sink_plan(self):
         history = FunctionHistory.of(current_body(self.settings, self.registry, self.name), QUERY)
-        return check_sink(self, self.registry, QUERY, None, versions=history)
+        return check_sink(self, self.registry, QUERY, None, history=history)
 
     def deploy_warnings(self):
         return function_warnings(self.registry, self.name)
