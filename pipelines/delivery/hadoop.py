@@ -114,6 +114,7 @@ class Folder:
         try:
             self._fs.copyToLocalFile(False, self.path(name), self._path_class(f"file:{target}"), True)
         except JavaError:
+            target.unlink(missing_ok=True)
             if self.exists(name):
                 raise
 

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import islice
 
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from statestore.failpoints import reach
@@ -43,15 +44,15 @@ class Change:
         """The content of the record's file."""
         return json.dumps({"version": 1, **asdict(self)}).encode()
 
-    def undone(self, names: Sequence[str]) -> list[str]:
+    def undone(self, names: Iterable[str]) -> Iterator[str]:
         """The log's list as it would be without this change, whether or not that has committed."""
         touched = {*self.added, *self.removed}
-        others = [name for name in names if name not in touched]
-        before: list[str] = []
-        for returned, (name, position) in enumerate(self.removed.items()):
-            before += others[len(before) - returned : position - returned]
-            before.append(name)
-        return before + others[len(before) - len(self.removed) :]
+        others, count = (name for name in names if name not in touched), 0
+        for name, position in self.removed.items():
+            yield from islice(others, position - count)
+            yield name
+            count = position + 1
+        yield from others
 
 
 def change_folder(change_id: int) -> str:

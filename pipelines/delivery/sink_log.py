@@ -21,9 +21,9 @@ import re
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from posixpath import dirname
-from urllib.parse import unquote, unquote_to_bytes, urlparse
+from urllib.parse import unquote_to_bytes
 
 import structlog
 from pyspark.sql import SparkSession
@@ -31,6 +31,7 @@ from pyspark.sql import SparkSession
 from pipelines.delivery.file_log import open_log
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder, in_parallel
 from pipelines.delivery.removed_files import Change, RemovedFiles, record_name
+from pipelines.delivery.sink_entries import HEADER, Entries, Entry, content_of, path_of, rewritten
 from pipelines.spark.java import temporary_folder
 from statestore.errors import Fenced, InvalidInput
 from statestore.failpoints import reach
@@ -38,7 +39,6 @@ from statestore.failpoints import reach
 log = structlog.get_logger()
 LOG, WORK = "_spark_metadata", f"{OWN_FOLDER}/backfill"
 STAGED, _NOTE = f"{WORK}/staged", f"{WORK}/exchange.json"
-_EMPTY = b"v1"
 _BASE_NAME = re.compile(rb'"path": ?"[^"]*/([^/"]*)"')
 # For the readers that listed the log before the commit, and are reading its batches.
 _GRACE_S = 1.0
@@ -66,27 +66,35 @@ class SinkLog:
         found = open_log(self._session, self._folder).getLatestBatchId() if self._folder.exists(LOG) else None
         return int(found.get()) if found is not None and found.isDefined() else -1
 
-    def _entries(self, batches: Iterable[str]) -> dict[str, bytes]:
-        """The lines of these batches, by the path of their file."""
-        found: dict[str, bytes] = {}
-        for name in batches:
-            if (content := self._folder.read(f"{LOG}/{name}")) is None:
-                raise InvalidInput(f"the sink's {LOG} lacks a batch", batch=name)
-            found |= {path_of(json.loads(line)["path"]): line for line in content.splitlines()[1:]}
-        return found
+    @contextmanager
+    def _copies(self, batches: Iterable[str]) -> Iterator[dict[str, Path]]:
+        """Local copies of those of these batches that exist, by their names."""
+        with tempfile.TemporaryDirectory(dir=temporary_folder(self._session)) as work:
+            files = {name: Path(work, name) for name in batches}
+            for name, file in files.items():
+                self._folder.download(f"{LOG}/{name}", file)
+            yield {name: file for name, file in files.items() if file.exists()}
 
-    def listed(self) -> dict[str, str]:
-        """The URLs of the log's files in its order, by their names relative to the folder."""
-        entries = self._entries(self._batches()[0]) if self._folder.exists(LOG) else {}
-        return {path.removeprefix(self._prefix): json.loads(line)["path"] for path, line in entries.items()}
+    @contextmanager
+    def _entries(self, batches: Collection[str]) -> Iterator[Entries]:
+        """The entries of these batches, as they are now. Raises `InvalidInput` if one is missing."""
+        with self._copies(batches) as files:
+            if missing := [name for name in batches if name not in files]:
+                raise InvalidInput(f"the sink's {LOG} lacks a batch", batch=missing[0])
+            yield Entries(list(files.values()))
+
+    def listed(self) -> AbstractContextManager[Entries]:
+        """The log's files in its order, as they are now."""
+        return self._entries(self._batches()[0] if self._folder.exists(LOG) else ())
+
+    def name_of(self, entry: Entry) -> str:
+        """A file's name relative to the folder."""
+        return entry.path.removeprefix(self._prefix)
 
     def base_names(self, last: int) -> Iterator[bytes]:
-        """The names of the files up to the batch `last`, without folders. A log of any size needs little memory."""
-        with tempfile.TemporaryDirectory(dir=temporary_folder(self._session)) as work:
-            for name in self._batches(last)[0] if last >= 0 else ():
-                self._folder.download(f"{LOG}/{name}", Path(work, name))
-                with Path(work, name).open("rb") as lines:
-                    yield from (unquote_to_bytes(found[1]) for found in map(_BASE_NAME.search, lines) if found)
+        """The names of the files up to the batch `last`, without folders."""
+        with self._entries(self._batches(last)[0] if last >= 0 else ()) as entries:
+            yield from (unquote_to_bytes(found[1]) for found in map(_BASE_NAME.search, entries.lines()) if found)
 
     def is_exchanging(self) -> bool:
         """Whether an exchange is under way, or was interrupted."""
@@ -114,25 +122,33 @@ class SinkLog:
         With `keeps_old` the exchange can be undone, and its record names the `rewind` that makes it.
         """
         folder, (valid, added) = self._folder, self._batches()
-        listed = self._entries(valid)
-        leaving = set(map(path_of, old))
-        positions = {path.removeprefix(self._prefix): at for at, path in enumerate(listed) if path in leaving}
+        leaving, positions = set(map(path_of, old)), dict[str, int]()
+
+        def lines(listed: Entries) -> Iterator[bytes]:
+            for at, each in enumerate(listed):
+                if each.path in leaving:
+                    positions[self.name_of(each)] = at
+                else:
+                    yield each.line
+            yield from (self._entry(staged, name) for staged, name in new.items())
+
+        with self._entries(valid) as listed:
+            self._write(f"{work}/{added[-1]}", content_of(lines(listed)))
+        if len(positions) < len(leaving):
+            raise InvalidInput(f"the sink's {LOG} no longer lists a file that was to be replaced")
+        for name in added[:-1]:
+            folder.write(f"{work}/{name}", HEADER)
         change = Change(self.last(), 0 if keeps_ids else len(added), positions, list(new.values()), rewind)
-        for path in leaving:
-            del listed[path]
-        lines = [_EMPTY, *listed.values(), *(self._entry(staged, name) for staged, name in new.items())]
-        for name in added:
-            folder.write(f"{work}/{name}", b"\n".join(lines) if name == added[-1] else _EMPTY)
         files = [*old, *map(self._url, new.values())]
         note = {"version": 1, "files": files, "valid": valid, "added": added if keeps_ids else []}
         if change_id := self._removed.next_id() if keeps_old else 0:
             note["change"] = change_id
         fence()
         try:
-            self._write(_NOTE, json.dumps(note).encode())
+            self._write(_NOTE, [json.dumps(note).encode()])
             if change_id:
                 reach("sink.exchange-noted")
-                self._write(record_name(change_id), change.encoded())
+                self._write(record_name(change_id), [change.encoded()])
             fence()
             for staged, name in (*((f"{work}/{each}", f"{LOG}/{each}") for each in added[:-1]), *new.items()):
                 folder.move(staged, name)
@@ -177,25 +193,30 @@ class SinkLog:
         exchanged = set(map(path_of, note["files"]))
         # Without a log, which someone may have deleted, nothing says which files are surplus.
         if valid := self._batches()[0]:
-            self._clear(exchanged - self._entries(valid).keys(), note.get("change", 0))
+            with self._entries(valid) as listed:
+                unlisted = exchanged.difference(each.path for each in listed)
+            self._clear(unlisted, note.get("change", 0))
         added = [f"{LOG}/{name}" for name in note["added"]]
         if added and self._is_untouched(added):
             if folder.exists(added[-1]):
-                batches = {
-                    name: self._entries([name]) if folder.exists(f"{LOG}/{name}") else None for name in note["valid"]
-                }
-                for name, lines in rewritten(batches, self._entries(note["added"][-1:]), exchanged):
-                    fence()
-                    # Otherwise a crash could leave the new content with the old checksum file.
-                    folder.delete(f"{LOG}/{name}")
-                    reach("reload.in-overwrite")
-                    self._write(f"{LOG}/{name}", b"\n".join([_EMPTY, *lines]))
-                    reach("reload.in-restore")
+                self._rewrite(note["valid"], note["added"][-1], exchanged, fence)
             for name in reversed(added):
                 fence()
                 folder.delete(name)
                 reach("reload.in-trim")
         folder.delete(_NOTE)
+
+    def _rewrite(self, valid: list[str], compacted: str, exchanged: set[str], fence: Callable[[], None]) -> None:
+        """Make the batches `valid` list the files of the batch `compacted`."""
+        with self._copies(valid) as files, self._entries([compacted]) as listed:
+            batches = {name: Entries([files[name]]) if name in files else None for name in valid}
+            for name, lines in rewritten(batches, listed, exchanged):
+                fence()
+                # Otherwise a crash could leave the new content with the old checksum file.
+                self._folder.delete(f"{LOG}/{name}")
+                reach("reload.in-overwrite")
+                self._write(f"{LOG}/{name}", content_of(lines))
+                reach("reload.in-restore")
 
     def _clear(self, unlisted: Collection[str], change_id: int) -> None:
         """Take the files with these paths out of the sink: the old ones after a commit, and otherwise the new ones."""
@@ -208,53 +229,25 @@ class SinkLog:
         if change is not None:
             # Only its empty batches can remain.
             self._folder.delete(record_name(change_id))
-            self._write(record_name(change_id), Change(change.after, change.ids).encoded())
+            self._write(record_name(change_id), [Change(change.after, change.ids).encoded()])
 
     def _is_untouched(self, added: list[str]) -> bool:
         """Whether no query has written a batch since the exchange began, as a job outside Rollforward may have."""
         last = int(added[-1].rpartition("/")[2].removesuffix(".compact"))
-        return self.last() <= last and all(self._folder.read(name) in (None, _EMPTY) for name in added[:-1])
+        return self.last() <= last and all(self._folder.read(name) in (None, HEADER) for name in added[:-1])
 
     def _url(self, name: str) -> str:
         return self._folder.encoded(self._folder.url(name))
 
-    def _write(self, name: str, content: bytes) -> None:
+    def _write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create a file so that it appears complete or not at all."""
         manager, path = open_log(self._session, self._folder).fileManager(), self._folder.path(name)
         manager.mkdirs(path.getParent())
         stream = manager.createAtomic(path, True)
         try:
-            stream.write(content)
+            for chunk in chunks:
+                stream.write(chunk)
         except BaseException:
             stream.cancel()
             raise
         stream.close()
-
-
-def rewritten(
-    batches: Mapping[str, Mapping[str, bytes] | None], listed: Mapping[str, bytes], new: Collection[str]
-) -> Iterator[tuple[str, list[bytes]]]:
-    """The batches to overwrite, in that order and with these lines, so that `batches` list exactly the files `listed`.
-
-    A slow reader takes the batches oldest first, and so may see older ones unchanged and newer ones overwritten. A new file
-    therefore goes to the first batch with an old file of its folder, or else to the last one. Such a reader then has either
-    all new files of a partition, or an old file, which is deleted by then and fails the read. A batch that a crash has
-    lost is None. It takes the place of the last one, so that no file moves to a later batch. All but the
-    `new` files keep their order, on which a rewind relies.
-    """
-    names = list(batches)
-    held = {name: batch or {} for name, batch in batches.items()}
-    last = next((name for name in names if batches[name] is None), names[-1])
-    first = {dirname(path): name for name in reversed(names) for path in held[name] if path not in listed}
-    present = {path for batch in held.values() for path in batch}
-    missing = {path: first.get(dirname(path), last) if path in new else last for path in listed if path not in present}
-    for name in reversed(names):
-        paths = [path for path in held[name] if path in listed]
-        paths += (path for path, batch in missing.items() if batch == name)
-        if batches[name] is None or paths != list(held[name]):
-            yield name, [listed[path] for path in paths]
-
-
-def path_of(url: str) -> str:
-    """The path in a file's URL, which is the same however the URL is spelled."""
-    return unquote(urlparse(url).path)

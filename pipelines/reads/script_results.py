@@ -5,14 +5,14 @@ The query's state is not its result: it lacks closed windows, and whatever the s
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from pipelines.delivery.sink_entries import Entries
 from pipelines.formats.records import Records
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
@@ -133,9 +133,8 @@ def committed_files(folder: Path) -> tuple[int, list[Path]]:
     """
     logs = {int(log.stem): log for log in (folder / _LOG).glob("[0-9]*") if log.suffix in ("", ".compact")}
     first = max((batch for batch, log in logs.items() if log.suffix), default=0)
-    texts = (logs[batch].read_text(encoding="utf-8") for batch in sorted(logs) if batch >= first)
-    urls = (json.loads(line)["path"] for text in texts for line in text.splitlines()[1:])
-    return max(logs, default=-1), [Path(unquote(urlsplit(url).path)) for url in urls]
+    entries = Entries([logs[batch] for batch in sorted(logs) if batch >= first])
+    return max(logs, default=-1), [Path(each.path) for each in entries]
 
 
 def _from_parquet(query: QueryRecord, folder: Path) -> tuple[int, pa.Table]:

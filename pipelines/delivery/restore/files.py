@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from posixpath import basename
 from typing import Any
 
@@ -21,6 +22,7 @@ from pipelines.delivery.file_log import FileLog, last_planned
 from pipelines.delivery.hadoop import Folder, in_parallel
 from pipelines.delivery.removed_files import REMOVED, Change, RemovedFiles, change_folder, kept_name
 from pipelines.delivery.restore.base import Mark, not_restorable
+from pipelines.delivery.sink_entries import Entries
 from pipelines.delivery.sink_log import LOG, STAGED, SinkLog
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
@@ -85,26 +87,56 @@ class FileRestore:
         return "no rows had to be removed"
 
     def _difference(self, mark: Mark, checkpoint: str | None) -> _Difference:
-        last, listed = self._log.last(), self._log.listed()
-        changes = self._removed.since(mark["change"])
-        names = list(listed)
-        for change in reversed(changes.values()):
+        last = self._log.last()
+        with self._log.listed() as listed:
+            changes = self._removed.since(mark["change"])
+            surplus, absent = self._compare(listed, mark, list(changes.values()))
+        if surplus:
+            self._require_only_writer(mark, last, changes, checkpoint)
+        kept = {name: kept_name(change_id, name) for change_id, each in changes.items() for name in each.removed}
+        returning = {kept[name]: name for name in absent}
+        # An unfinished exchange has not moved all its files yet.
+        if not all(in_parallel(lambda at: self._folder.exists(returning[at]) or self._folder.exists(at), returning)):
+            raise not_restorable(self._folder.url(), "files that a backfill has replaced since then were deleted")
+        return _Difference(surplus, returning)
+
+    def _compare(self, listed: Entries, mark: Mark, changes: Sequence[Change]) -> tuple[list[str], list[str]]:
+        """The URLs of the listed files that the mark lacks, and the names of the mark's files that are not listed."""
+        exchanged = {name for change in changes for name in (*change.added, *change.removed)}
+        wanted = self._exchanged_at(mark, listed, changes, exchanged)
+        # Files that no change has touched keep their order, so the mark has the first ones.
+        others, surplus = mark["files"] - len(wanted), []
+        for each in listed:
+            if (name := self._log.name_of(each)) in wanted:
+                wanted.remove(name)
+            elif name not in exchanged and others:
+                others -= 1
+            else:
+                surplus.append(each.url)
+        return surplus, sorted(wanted)
+
+    def _exchanged_at(
+        self, mark: Mark, listed: Entries, changes: Sequence[Change], exchanged: Collection[str]
+    ) -> set[str]:
+        """The mark's files that are among the `exchanged`. Raises `InvalidInput` if the log does not show its files."""
+        names: Iterable[str] = map(self._log.name_of, listed)
+        for change in reversed(changes):
             names = change.undone(names)
-        wanted = names[: mark["files"]]
-        if _digest(basename(name).encode() for name in wanted) != (mark["files"], mark["digest"]):
+        found: set[str] = set()
+
+        def base_names() -> Iterator[bytes]:
+            for name in islice(names, mark["files"]):
+                if name in exchanged:
+                    found.add(name)
+                yield basename(name).encode()
+
+        if _digest(base_names()) != (mark["files"], mark["digest"]):
             raise not_restorable(
                 self._folder.url(),
                 "its log no longer lists the files of that point: it was replaced, the sink's option `retention` has "
                 "shortened it, or the files that a backfill replaced have been collected",
             )
-        if surplus := [listed[name] for name in listed.keys() - set(wanted)]:
-            self._require_only_writer(mark, last, changes, checkpoint)
-        kept = {name: kept_name(change_id, name) for change_id, each in changes.items() for name in each.removed}
-        returning = {kept[name]: name for name in wanted if name not in listed}
-        # An unfinished exchange has not moved all its files yet.
-        if not all(in_parallel(lambda at: self._folder.exists(returning[at]) or self._folder.exists(at), returning)):
-            raise not_restorable(self._folder.url(), "files that a backfill has replaced since then were deleted")
-        return _Difference(surplus, returning)
+        return found
 
     def _newest_claim(self) -> tuple[int, dict[str, Any]]:
         # Opening the log would create its folder, and Spark creates no table in a folder that has content.

@@ -238,10 +238,10 @@ def test_undone_changes_leave_the_appended_files_in_their_order():
                 removed = {name: at for at, name in enumerate(listed) if draw.random() < 0.4}
                 returning = [name for name in appended if name not in listed and draw.random() < 0.3]
                 changes.append(change := Change(step, 0, removed, [f"new-{step}", *returning]))
-                assert listed == change.undone(listed), "it has not committed yet"
+                assert listed == list(change.undone(listed)), "it has not committed yet"
                 listed = [name for name in listed if name not in removed]
                 for name in change.added:
                     listed.insert(draw.randint(0, len(listed)), name)
         for change in reversed(changes):
-            listed = change.undone(listed)
+            listed = list(change.undone(listed))
         assert appended == listed, seed

@@ -18,7 +18,7 @@ from pipelines.backfill.scripts.appenders import Appender, appenders_of
 from pipelines.backfill.scripts.appends import write_expression
 from pipelines.backfill.scripts.boundaries import first_boundary
 from pipelines.backfill.scripts.on_spark import _Output
-from pipelines.delivery.sink_log import rewritten
+from pipelines.delivery.sink_entries import Entry, rewritten
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.statement import Job, deploy_job
@@ -118,6 +118,13 @@ def test_a_query_on_spark_commits_a_destinations_records_with_their_times_and_he
     ]
 
 
+def next_overwrite(batches, listed, exchanged):
+    def entries(lines):
+        return None if lines is None else [Entry(path, path, line) for path, line in lines.items()]
+
+    return next(rewritten({name: entries(each) for name, each in batches.items()}, entries(listed), exchanged), None)
+
+
 def test_a_slow_reader_of_a_sinks_log_gets_the_new_files_or_fails_on_a_deleted_one():
     for seed in range(300):
         draw = random.Random(seed)
@@ -129,8 +136,9 @@ def test_a_slow_reader_of_a_sinks_log_gets_the_new_files_or_fails_on_a_deleted_o
         before = {name: files(name) for name in ("9.compact", "10", "11", "12")}
         kept = {path: line for batch in before.values() for path, line in batch.items() if draw.random() < 0.6}
         listed, now = kept | files("new"), dict(before)
+        exchanged = {path for batch in (*before.values(), listed) for path in batch} - kept.keys()
         # Each step starts over, as a driver does after a crash.
-        while (step := next(rewritten(now, listed, listed.keys() - kept), None)) is not None:
+        while (step := next_overwrite(now, listed, exchanged)) is not None:
             if draw.random() < 0.3:
                 # The crash comes between the batch's deletion and the rename of its new content.
                 now[step[0]] = None
