@@ -32,13 +32,16 @@ def sql_sinks_of(row: PipelineDefinition, query: str) -> list[SinkPlan]:
 
 def sql_sink_readers(rows: Sequence[PipelineDefinition], sinks: Sequence[SinkPlan], settings: Settings) -> list[Reader]:
     """The queries that stream from the Delta tables and Parquet folders of these SQL sinks."""
-    readers: list[Reader] = []
+    folders = sql_sink_folders(sinks, settings)
+    return [reader for kind, location in folders for reader in readers_of(rows, location, is_delta=kind == "delta")]
+
+
+def sql_sink_folders(sinks: Sequence[SinkPlan], settings: Settings) -> Iterator[tuple[str, str]]:
+    """The format and the location of each of these SQL sinks that is a Delta table or a Parquet folder."""
     for plan in sinks:
         kind, _, folder = settings.sinks.get(plan.sink, "").partition("+")
         if kind in ("delta", "parquet"):
-            location = normalized_location(unquote(settings.folder_config(folder, plan.table).url))
-            readers += readers_of(rows, location, is_delta=kind == "delta")
-    return readers
+            yield kind, normalized_location(unquote(settings.folder_config(folder, plan.table).url))
 
 
 def allowed_by(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 
 from pipelines.delivery.restore.plan import Effect, SinkPlan
@@ -27,11 +28,16 @@ def require_no_stream(registry: Registry, row: PipelineDefinition, query: str, l
 
 def with_spark_readers(registry: Registry, row: PipelineDefinition, plan: SinkPlan, topic: str) -> SinkPlan:
     """The plan for a result topic, whose rows come twice if a query on Spark reads it. The engine rejects its own readers."""
-    on_spark = (each for each in deployed_queries(definitions_with(registry, row)) if each.record.engine == SPARK)
-    if not (readers := ", ".join(each.name for each in on_spark if _may_read(each.record, topic))):
+    if not (readers := ", ".join(spark_readers(definitions_with(registry, row), topic))):
         return plan
     warning = f"these queries on Spark read the topic, and get both the earlier results and the new ones: {readers}"
     return replace(plan, effect=Effect.REPEATED, warnings=(*plan.warnings, warning))
+
+
+def spark_readers(rows: Iterable[PipelineDefinition], topic: str) -> list[str]:
+    """The queries on Spark that may read the topic, each as `pipeline.query`."""
+    on_spark = (each for each in deployed_queries(rows) if each.record.engine == SPARK)
+    return [each.name for each in on_spark if _may_read(each.record, topic)]
 
 
 def definitions_with(registry: Registry, row: PipelineDefinition) -> list[PipelineDefinition]:

@@ -14,7 +14,7 @@ from pipelines.metastore.function_calls import FunctionHistory, Objection
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import Registry
 from pipelines.plan.stage import Stage
-from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.definition import QueryRecord, Script
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
 # How the names of a deduplication's stores begin. It is the only state of update mode that never updates a row.
@@ -41,15 +41,9 @@ def check_sink(
     deployed = Script.from_json(script.row.script)
     record = next(each for each in deployed.queries if each.name == query)
     history = history or FunctionHistory.of({**empty_body(), "script": script.row.script}, query)
-    is_declared = query in by_query(upsert_keys(deployed.idempotent), deployed.queries)
-    objection = _objection(script, query, history, deployed.code) if is_declared else None
-    unrestored = unrestored_plan(
-        record.current[0],
-        record.output_mode,
-        updates_rows=any(not store.name.startswith(_DEDUPLICATION) for stage in stages for store in stage.stores),
-        is_idempotent=is_declared and objection is None,
-        targets=list(dict.fromkeys(f"{kind} {target}" for kind, target, *_ in history.known_writes()["writes"])),
-    )
+    objection = _objection(script, query, history, deployed.code) if _is_declared(deployed, query) else None
+    targets = list(dict.fromkeys(f"{kind} {target}" for kind, target, *_ in history.known_writes()["writes"]))
+    unrestored = plain_sink_plan(deployed, record, stages, is_safe=objection is None, targets=targets)
     if objection is not None:
         why = f"--idempotent does not count, because the function {objection.reason}"
         why += f"; {objection.hint}" if objection.hint else ""
@@ -65,6 +59,23 @@ def check_sink(
     location, text = checked
     require_no_stream(registry, script.row, query, location)
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
+
+
+def plain_sink_plan(
+    script: Script, record: QueryRecord, stages: Sequence[Stage], *, is_safe: bool, targets: Sequence[str] = ()
+) -> SinkPlan:
+    """The plan if no rows are removed. `is_safe` says that nothing speaks against a function's `--idempotent`."""
+    return unrestored_plan(
+        record.current[0],
+        record.output_mode,
+        updates_rows=any(not store.name.startswith(_DEDUPLICATION) for stage in stages for store in stage.stores),
+        is_idempotent=is_safe and _is_declared(script, record.name),
+        targets=targets,
+    )
+
+
+def _is_declared(script: Script, query: str) -> bool:
+    return query in by_query(upsert_keys(script.idempotent), script.queries)
 
 
 def _objection(script: ScriptProcess, query: str, history: FunctionHistory, code: str) -> Objection | None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -13,6 +14,9 @@ from ops.cli.context import settings_of_here
 from ops.cli.options import Json
 from ops.machine.registry import registry_of
 from ops.terminal.output import answer, say, table
+
+if TYPE_CHECKING:
+    from ops.undo.outlook import Outlook
 
 
 def register(app: typer.Typer) -> None:
@@ -79,6 +83,7 @@ def deploy(
     from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
     from ops.actions.replace import sql_file_changes
+    from ops.undo.outlook import sql_outlooks
     from pipelines.backfill.scripts.declarations import with_declarations
     from pipelines.config.textfiles import read_text
     from pipelines.metastore.deploy import deployed_stages
@@ -140,6 +145,7 @@ def deploy(
             deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
         warnings = [*deploy_warnings(row, registry), *warnings]
+        undo = sql_outlooks(settings, registry, row)
     warnings = [*notices_of(sql), *pipeline_warnings(sql, row.sql, settings), *warnings]
     backfills = plans_of(row)
     queries = [
@@ -150,6 +156,7 @@ def deploy(
             "store": query.store,
             "tasks": query.tasks,
             "backfill": backfills[query.name].to_json(),
+            "undo": undo[query.name].to_json(),
         }
         for deployed in deployed_stages(row)
         if (query := result_query(deployed.stage)) and (sql_plan := sql_plan_of(deployed.stage))
@@ -179,9 +186,10 @@ def deploy(
         say(f"Pipeline {pipeline} is replaced by revision {row.revision}.")
         deploy_changes.show_changes(changes)
     else:
-        _show(pipeline, queries, changed=changed, new=before is None)
+        _show(pipeline, queries, undo, changed=changed, new=before is None)
         if sinks:
             table(("query", "reads topic", "writes to sink", "table"), [tuple(each.values()) for each in sinks])
+    deploy_changes.show_undo_limits(undo)
     for each in backfills.values():
         say(f"Backfill of {each.name}: {each.describe()}.")
     schedule.show_schedule(scheduled, warnings)
@@ -191,12 +199,14 @@ def deploy(
         say(f"Next: rollforward start {pipeline}")
 
 
-def _show(pipeline: str, queries: list[dict[str, Any]], *, changed: bool, new: bool) -> None:
+def _show(
+    pipeline: str, queries: list[dict[str, Any]], undo: Mapping[str, Outlook], *, changed: bool, new: bool
+) -> None:
     if changed and new:
         say(f"Pipeline {pipeline} is deployed.")
     else:
         say(f"Pipeline {pipeline} was deployed before, {'its backfill schedule' if changed else 'nothing'} changed.")
     table(
-        ("query and store", "reads topic", "writes topic", "tasks"),
-        [(q["query"], q["source"], q["output_topic"], q["tasks"]) for q in queries],
+        ("query and store", "reads topic", "writes topic", "tasks", "undo"),
+        [(q["query"], q["source"], q["output_topic"], q["tasks"], undo[q["query"]].cell) for q in queries],
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,6 +10,7 @@ import typer
 from ops.terminal.output import answer, counted, progress, say, table
 
 if TYPE_CHECKING:
+    from ops.undo.outlook import Outlook
     from pipelines.config.settings import Settings
     from pipelines.metastore.registry import PipelineDefinition, Registry
     from pipelines.plan.replacement import QueryChange
@@ -52,6 +53,13 @@ def show_changes(changes: Sequence[QueryChange]) -> None:
     for each in changes:
         for note in each.notes:
             say(f"{each.query}: {note}.")
+
+
+def show_undo_limits(undo: Mapping[str, Outlook]) -> None:
+    """Print the reasons behind the column `undo`."""
+    for query, outlook in undo.items():
+        if outlook.has_limits:
+            say(f"Undo of {query}: {outlook.describe()}.")
 
 
 def show_dry_run(

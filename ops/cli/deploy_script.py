@@ -19,6 +19,7 @@ from pipelines.scripts.deployment.notices import merged, starts
 from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
+    from ops.undo.outlook import Outlook
     from pipelines.config.settings import Settings
     from pipelines.metastore.schedules import BackfillSchedule
     from pipelines.plan.backfills import BackfillPlan
@@ -142,12 +143,15 @@ def deploy(
     from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
     from ops.scripts.deploy import deploy_script, dry_run_script
+    from ops.undo.outlook import script_outlooks
     from pipelines.scripts.deployment import shared_variables
 
     settings, pipeline = settings_of_here(), request.pipeline
     with registry_of(settings) as registry:
         if dry_run:
-            _show_dry_run(settings, pipeline, *dry_run_script(request, settings, registry), json=json)
+            found, changes = dry_run_script(request, settings, registry)
+            undo = script_outlooks(settings, registry, pipeline, found)
+            _show_dry_run(settings, pipeline, found, changes, undo, json=json)
             return
         before = registry.find(pipeline)
         with only_warnings():
@@ -159,6 +163,8 @@ def deploy(
         elif request.replaces:
             deploy_changes.switch(settings, registry, before)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
+        assert done.inspection is not None
+        undo = script_outlooks(settings, registry, pipeline, done.inspection)
     script, dagster = done.script, schedule.reload_dagster(settings) if done.changed else ""
     plans = plans_of(done.row)
     if json:
@@ -167,6 +173,7 @@ def deploy(
         queries = [
             {**query, "steps": done.evaluation.get(query["query"]), "backfill": plans[query["query"]].to_json()}
             | {"export": _export_json(done.export_obstacles.get(query["query"]))}
+            | {"undo": undo[query["query"]].to_json() if query["query"] in undo else None}
             for query in queries
         ]
         about: dict[str, object] = {
@@ -195,11 +202,13 @@ def deploy(
     if verbose:
         for query in script.queries:
             steps, obstacle = done.evaluation.get(query.name, ""), done.export_obstacles.get(query.name)
-            say("\n" + describe(query, steps, plans[query.name].describe(), obstacle))
+            say("\n" + describe(query, steps, plans[query.name].describe(), obstacle, undo.get(query.name)))
     else:
         say()
-        _show_queries(script.queries, plans, starts(done.notices))
+        _show_queries(script.queries, plans, starts(done.notices), undo)
     say()
+    if not verbose:
+        deploy_changes.show_undo_limits(undo)
     for each in done.imported:
         entries = "1 entry" if each.entries == 1 else f"{each.entries:,} entries"
         say(f"Imported {entries} into {each.query}, which continues after Spark's batch {each.batch}.")
@@ -214,7 +223,12 @@ def deploy(
         say(f"Next: rollforward start {pipeline}")
 
 
-def _show_queries(queries: Sequence[QueryRecord], plans: Mapping[str, BackfillPlan], start: Mapping[str, str]) -> None:
+def _show_queries(
+    queries: Sequence[QueryRecord],
+    plans: Mapping[str, BackfillPlan],
+    start: Mapping[str, str],
+    undo: Mapping[str, Outlook],
+) -> None:
     columns = {
         "query": [query.name for query in queries],
         "runs on": [query.engine.capitalize() for query in queries],
@@ -222,6 +236,7 @@ def _show_queries(queries: Sequence[QueryRecord], plans: Mapping[str, BackfillPl
         "sink": [query.locations[0] if query.locations else query.sink for query in queries],
         "guarantee": [query.guarantee for query in queries],
         "backfill": [_backfill_cell(plans[query.name]) for query in queries],
+        "undo": [undo[query.name].cell if query.name in undo else "" for query in queries],
     }
     shown = {header: cells for header, cells in columns.items() if any(cells)}
     table(list(shown), zip(*shown.values(), strict=True))
@@ -232,16 +247,24 @@ def _backfill_cell(plan: BackfillPlan) -> str:
 
 
 def _show_dry_run(
-    settings: Settings, pipeline: str, found: Inspection, changes: list[QueryChange], *, json: bool
+    settings: Settings,
+    pipeline: str,
+    found: Inspection,
+    changes: list[QueryChange],
+    undo: Mapping[str, Outlook],
+    *,
+    json: bool,
 ) -> None:
     queries = [{"query": query.pop("name"), **query} for query in found.script.to_json()["queries"]]
     queries = [{**query, "steps": found.evaluation.get(query["query"])} for query in queries]
     queries = [{**query, "export": _export_json(found.export_obstacles.get(query["query"]))} for query in queries]
+    queries = [{**query, "undo": undo[query["query"]].to_json()} for query in queries]
     notices = list(dict.fromkeys(found.notices))
     if not json:
         for query in found.script.queries:
             steps = found.evaluation.get(query.name, "all in Spark")
-            say(describe(query, steps, export_obstacle=found.export_obstacles.get(query.name)) + "\n")
+            obstacle = found.export_obstacles.get(query.name)
+            say(describe(query, steps, export_obstacle=obstacle, undo=undo[query.name]) + "\n")
         for notice in notices:
             say(f"Notice: {notice}.")
     deploy_changes.show_dry_run(settings, pipeline, changes, json=json, queries=queries, warnings=notices)
@@ -251,13 +274,21 @@ def _export_json(obstacle: str | None) -> dict[str, object] | None:
     return None if obstacle is None else {"possible": not obstacle, "reason": obstacle}
 
 
-def describe(query: QueryRecord, steps: str = "", backfill: str = "", export_obstacle: str | None = None) -> str:
+def describe(
+    query: QueryRecord,
+    steps: str = "",
+    backfill: str = "",
+    export_obstacle: str | None = None,
+    undo: Outlook | None = None,
+) -> str:
     """Format the deploy report of a PySpark query: where it and its `steps` run, its state, sink, guarantee and backfill.
 
     For a query on the engine, `export_obstacle` is why it cannot be exported to Spark, or empty.
     """
     lines = {"runs on": query.runs_on, "state": query.state, "sink": query.sink, "guarantee": query.guarantees}
     lines |= {label: text for label, text in (("steps", steps), ("backfill", backfill)) if text}
+    if undo is not None:
+        lines["undo"] = undo.describe()
     if export_obstacle is not None:
         lines["export"] = (
             f"not to Spark, because {export_obstacle}" if export_obstacle else "to Spark, with export-state"

@@ -66,6 +66,7 @@ class Deployment:
     evaluation: Mapping[str, str] = field(default_factory=dict)
     imported: tuple[Imported, ...] = ()
     export_obstacles: Mapping[str, str] = field(default_factory=dict)
+    inspection: Inspection | None = field(default=None, repr=False)
 
 
 def deploy_script(
@@ -141,7 +142,7 @@ def register_script(
         (*found.notices, *_environment_notices(found, settings), *function_warnings(registry, pipeline))
     )
     done = Deployment(row, Script.from_json(row.script), outcome.changed, tuple(notices), changes, found.evaluation)
-    return replace(done, export_obstacles=found.export_obstacles)
+    return replace(done, export_obstacles=found.export_obstacles, inspection=found)
 
 
 def _require_recomputable(request: Request, settings: Settings, registry: Registry, fresh: Sequence[str] = ()) -> None:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from ops.actions.backfill_readers import sql_sink_folders, sql_sinks_of
 from ops.actions.script_process import ScriptProcess
 from ops.undo.plan import Difference
+from pipelines.config.settings import Settings
+from pipelines.delivery.restore.plan import Effect, SinkPlan
+from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.backfills import NONE
 from pipelines.plan.replay import ReplayVerdict
+from pipelines.plan.sql_plan import result_query
 from pipelines.scripts.deployment.definition import QueryRecord
-from pipelines.scripts.deployment.lineage import deployed_queries, table_joiners
+from pipelines.scripts.deployment.lineage import deployed_queries, records_of, table_joiners
 
 _UNJUDGED = "its script starts it after the first wait, and no driver of this release has yet seen its plan"
 _UNCHECKED = "it joins the Delta table {}, which cannot be checked because the script starts it after its first wait"
@@ -36,6 +41,28 @@ def join_notes(verdict: ReplayVerdict) -> list[str]:
     """What the plan says of the static sides whose history is not known."""
     names = dict.fromkeys(each.location or "a table" for each in verdict.joins if not each.is_delta)
     return [f"the replay joins today's rows of {', '.join(names)}"] if names else []
+
+
+def keeps_rows(row: PipelineDefinition, query: str, sink: SinkPlan) -> bool:
+    """Whether the query only appends to a sink that keeps the rows of the first pass, so that a replay can lose none."""
+    if row.script is not None:
+        return sink.needs_allow_repeats and _record(row, query).output_mode == "append"
+    plan = result_query(deployed_chains(row)[query][-1].stage)
+    return plan is not None and plan.stateless and not plan.changelog
+
+
+def cut_back_tables(settings: Settings, row: PipelineDefinition, query: str, sink: SinkPlan) -> Sequence[str]:
+    """The locations of the query's tables that lack rows until its replay has caught up."""
+    if row.script is None:
+        copies = [] if keeps_rows(row, query, sink) else sql_sinks_of(row, query)
+        return [location for _, location in sql_sink_folders(copies, settings)]
+    record = _record(row, query)
+    is_replaced = sink.effect is Effect.RESENT and record.output_mode == "complete"
+    return record.outputs if sink.removes_rows or is_replaced else ()
+
+
+def _record(row: PipelineDefinition, query: str) -> QueryRecord:
+    return next(each for each in records_of(row) if each.name == query)
 
 
 def of_joiners(rows: Sequence[PipelineDefinition], location: str) -> Iterator[Difference]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Collection, Iterator, Sequence, Set
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -59,9 +59,7 @@ def plan_rewind(
     """Plan the rewind for `script.row`, the definition that will replay. Raises the first reason against it."""
     row, queries = script.row, queries_of(settings, registry, script.row)
     require_started(registry, row, request.queries)
-    if unknown := [name for name in request.queries if name not in queries]:
-        hint = f"choose from: {', '.join(queries)}"
-        raise InvalidInput("the code that will replay has no such query", query=unknown[0][:100], hint=hint)
+    require_known(request, queries)
     accepted = resolve_queries(definitions_with(registry, row), row.name, request.allow_differences)
     request = replace(request, allow_differences=accepted)
     wanted = {name: each for name, each in queries.items() if name in request.queries or not request.queries}
@@ -76,6 +74,13 @@ def plan_rewind(
     notes += _removed_queries(settings, registry, row, queries.keys())
     reverts_to = revert.target.number if revert is not None and revert.is_needed else None
     return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes))
+
+
+def require_known(request: Request, queries: Collection[str]) -> None:
+    """Raise `InvalidInput` if the request names a query that is not among those that will replay."""
+    if unknown := [name for name in request.queries if name not in queries]:
+        hint = f"choose from: {', '.join(queries)}"
+        raise InvalidInput("the code that will replay has no such query", query=unknown[0][:100], hint=hint)
 
 
 def choose_points(queries: Sequence[RewindableQuery], request: Request) -> dict[str, PointEntry]:

@@ -13,7 +13,7 @@ from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
 from ops.machine.testing import session
-from ops.undo.differences import join_notes, judged, of_joiners
+from ops.undo.differences import cut_back_tables, join_notes, judged, keeps_rows, of_joiners
 from ops.undo.plan import Difference, OwedBackfill, QueryPlan
 from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.admin.on_spark.restore import SparkRestore
@@ -86,11 +86,12 @@ class RewindableQuery:
         plan = self.check_replay(point, self._sink_plan(point, script), script)
         reasons, notes = self._against_replay(point, script)
         own = [Difference(f"{self.row.name}.{self.name}", reason) for reason in reasons]
-        if self._only_appends(plan.sink):
+        if keeps_rows(self.row, self.name, plan.sink):
             # All of its rows stay, and the user has to accept that anyway.
             own, notes = [], [*notes, *(f"the replay can give other rows: {reason}" for reason in reasons)]
         rows = definitions_with(self.registry, self.row)
-        others = [each for location in self._cut_back(plan.sink) for each in of_joiners(rows, location)]
+        tables = cut_back_tables(self.settings, self.row, self.name, plan.sink)
+        others = [each for location in tables for each in of_joiners(rows, location)]
         owed = tuple(
             OwedBackfill(*each) for each in owed_backfills(self.registry, self.row.name, self.name, point.at_ms)
         )
@@ -107,20 +108,6 @@ class RewindableQuery:
         if Cause.RATE_LIMIT in verdict.causes and isinstance(restore, QueryRestore) and restore.is_cut_unevenly(point):
             reasons.append(Cause.RATE_LIMIT.text)
         return reasons, join_notes(verdict)
-
-    def _only_appends(self, sink: SinkPlan) -> bool:
-        """Whether the sink keeps the rows of the first pass as they are, so that the replay can lose none."""
-        if self.row.script is None:
-            query = result_query(self.stages[-1].stage)
-            return query is not None and query.stateless and not query.changelog
-        return sink.needs_allow_repeats and self.record.output_mode == "append"
-
-    def _cut_back(self, sink: SinkPlan) -> tuple[str, ...]:
-        """The locations of the tables that lack rows until the replay has caught up."""
-        if self.row.script is None:
-            return ()
-        is_replaced = sink.effect is Effect.RESENT and self.record.output_mode == "complete"
-        return self.record.outputs if sink.removes_rows or is_replaced else ()
 
     def check_replay(self, point: RestorePoint, sink: SinkPlan, script: ScriptProcess) -> QueryPlan:
         """The part of `check` that is about the input and the state."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from ops.actions.rewind_readers import require_no_stream
+from ops.actions.rewind_sinks import plain_sink_plan
 from ops.actions.unseen_queries import records_of, require_started
 from ops.undo.planner import no_point, time_after
 from ops.undo.queries import RewindableQuery, queries_of
 from pipelines.config.settings import Settings
+from pipelines.delivery.restore.plan import Effect
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.scripts.deployment.definition import Script
 from statestore.errors import RollforwardError, Unavailable
 from statestore.snapshots.points import PointEntry
 
@@ -67,7 +70,7 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
 
 def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     """The oldest point that the query can go back to, and what rules out the one before it. Raises if there is none."""
-    restore = cache(query.restore)
+    restore = cache(partial(query.restore, overwrites_rows=_overwrites_rows(query)))
 
     @cache
     def refusal(entry: PointEntry) -> RollforwardError | None:
@@ -87,6 +90,13 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     first = bisect_left(points, True, key=lambda entry: refusal(entry) is None)
     error = refusal(points[first - 1]) if first else None
     return points[first], "" if error is None else _reason(error)
+
+
+def _overwrites_rows(query: RewindableQuery) -> bool:
+    if query.row.script is None:
+        return False
+    script, stages = Script.from_json(query.row.script), [each.stage for each in query.stages]
+    return plain_sink_plan(script, query.record, stages, is_safe=True).effect is Effect.RESENT
 
 
 def _reason(error: RollforwardError) -> str:

@@ -30,7 +30,7 @@ from ops.mailbox import client, tables
 from ops.undo.attempt import Attempt, locked
 from ops.undo.neighbours import require_neighbours_unchanged
 from ops.undo.plan import QueryPlan, Request, RewindPlan, RewindResult
-from ops.undo.planner import plan_rewind, require_possible
+from ops.undo.planner import plan_rewind, require_known, require_possible
 from ops.undo.queries import queries_of
 from ops.undo.revert import RevertPlan, plan_revert, store_revert
 from pipelines.admin.stages import abort_open
@@ -192,6 +192,7 @@ def _checked_revert(
     revert = plan_revert(settings, registry, row.name, before=request.before_revision, keeps_undelivered=True)
     if not request.queries or revert.after is None:
         return revert
+    require_known(request, queries_of(settings, registry, revert.after))
     on_progress(row.name, "comparing the other queries in both versions")
     scripts = ScriptProcess(settings, row, on_progress), _script_after(revert, row, settings, on_progress)
     notices = require_neighbours_unchanged(revert, request.queries, *scripts)

@@ -19,7 +19,7 @@ A script's results since the batch remain and are written again, as after restor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
@@ -269,7 +269,13 @@ def _corrections(
 
 
 def require_rewritable(query: Query, *, source_partitions: int) -> None:
-    """Raise `InvalidInput` unless replaying the input after a rewind is certain to overwrite every outdated result.
+    """Raise `InvalidInput` unless replaying the input after a rewind is certain to overwrite every outdated result."""
+    if why := why_not_rewritable(query, source_partitions=source_partitions):
+        raise InvalidInput("query cannot be rewound", query=query.name, reason=why, hint=_CLONE_HINT)
+
+
+def why_not_rewritable(query: Query, *, source_partitions: int) -> str:
+    """Why a replay might leave outdated results of a single-stage aggregation; empty if it cannot.
 
     A replay may split the input into different batches. The order within a partition stays the same, but the
     interleaving of partitions can depend on the batch boundaries.
@@ -283,12 +289,7 @@ def require_rewritable(query: Query, *, source_partitions: int) -> None:
         why = "replay may interleave the source partitions differently, which changes which records are late"
     elif source_partitions > 1 and query.having is not None:
         why = "replay may interleave the source partitions differently, which changes the results that pass HAVING"
-    if why:
-        raise _not_rewritable(query.name, why)
-
-
-def _not_rewritable(query: str, why: str) -> InvalidInput:
-    return InvalidInput("query cannot be rewound", query=query, reason=why, hint=_CLONE_HINT)
+    return why
 
 
 def _require_results_again(
@@ -362,6 +363,13 @@ def require_no_topic_reader(
     row: counts in place of its pipeline's stored definition.
     """
     rows = (row if row is not None and each.name == row.name else each for each in registry.pipelines())
+    if readers := topic_readers(rows, result_topic, except_of_tables=except_of_tables):
+        message = "downstream queries would read the results twice"
+        raise InvalidInput(message, query=query, readers=", ".join(readers), hint=hint)
+
+
+def topic_readers(rows: Iterable[PipelineDefinition], result_topic: str, *, except_of_tables: bool) -> list[str]:
+    """The queries on the engine that would get this topic's results twice, each as `pipeline.query`."""
     chains = [stages for each in rows for stages in deployed_chains(each).values()]
     topics, readers = [result_topic], list[str]()
     for topic in topics:
@@ -373,10 +381,4 @@ def require_no_topic_reader(
                 readers.append(f"{stages[0].pipeline}.{first.query}")
             elif last.output.topic not in topics:
                 topics.append(last.output.topic)
-    if readers:
-        raise InvalidInput(
-            "downstream queries would read the results twice",
-            query=query,
-            readers=", ".join(dict.fromkeys(readers)),
-            hint=hint,
-        )
+    return list(dict.fromkeys(readers))

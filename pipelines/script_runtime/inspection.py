@@ -20,10 +20,13 @@ from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.backfill.scripts.analysis import ScriptQuery, require_used, with_backfill
 from pipelines.backfill.scripts.declarations import require_declared, unknown_queries
+from pipelines.backfill.scripts.judgement import objection_to
 from pipelines.config.cores import spark_cores
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
+from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.writer import Writer
+from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.jobs import require_same_code
 from pipelines.plan.stage import Stage
 from pipelines.script_runtime.hosting import program
@@ -46,6 +49,7 @@ from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.fresh_start import require_started
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import engine_steps
+from pipelines.scripts.compiler.lineage import with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
 from pipelines.scripts.compiler.task_counts import idle_core_notices
 from pipelines.scripts.deployment import variables
@@ -123,6 +127,7 @@ class Inspector:
         self._planned: list[PlannedQuery] = []
         self._steps: dict[str, str] = {}
         self._obstacles: dict[str, str] = {}
+        self._unsafe: dict[str, str] = {}
         self._cores = 0
         self._has_late_start = False
         self._rejected: RollforwardError | None = None
@@ -188,7 +193,8 @@ class Inspector:
         if script.tasks == Settings.model_fields["tasks"].default:
             notices += idle_core_notices(stages, cores)
         return Inspection(
-            script, stages, bundle.packed(), values, tuple(notices), self._steps, imports, self._obstacles
+            *(script, stages, bundle.packed(), values, tuple(notices)),
+            *(self._steps, imports, self._obstacles, self._unsafe),
         )
 
     def _require_named_queries(self) -> None:
@@ -300,7 +306,7 @@ class Inspector:
         if self._is_deploy:
             self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
             self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
-            planned = self._with_locations(frame, planned)
+            planned = self._judged(script, frame, self._with_locations(frame, planned))
         self._import.add(script, frame, planned)
         self._planned.append(planned)
         self._cores = frame.sparkSession.sparkContext.defaultParallelism
@@ -324,6 +330,16 @@ class Inspector:
         before = self._deployed or script
         has_changed = (before.idempotent, before.destinations) != (script.idempotent, script.destinations)
         return has_changed or bool(self._request.time_columns)
+
+    def _judged(self, script: Script, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
+        """The query with what a rewind will find. A record of an earlier release lacks that."""
+        record, writer = planned.record, planned.writer
+        is_declared = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned).upsert_key is not None
+        if is_declared and is_callback(writer) and (objection := objection_to(writer.function, frame, Calls())):
+            self._unsafe[record.name] = self._secrets.masked(objection.reason)
+        if record.verdict is not None:
+            return planned
+        return replace(planned, record=with_lineage(record, frame, writer, self._settings, self._secrets.masked))
 
     def _with_locations(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
         sink, state = sink_and_state(frame.sparkSession, planned, self._request.pipeline, self._settings)

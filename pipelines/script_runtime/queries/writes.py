@@ -52,6 +52,7 @@ class WriteReports:
             self._lineage_reports[name] += 1
             sources, options = list(map(list, now.sources)), list(map(list, now.change_options))
             self._put(name, sources=sources, change_options=options, outputs=list(outputs))
+        self._report_verdict(record)
 
     def report_in_use(self, query: str, in_use: tuple[str, ...]) -> None:
         """Queue a report of the sink and the state that a query uses, unless the metastore shows those."""
@@ -74,6 +75,14 @@ class WriteReports:
         if record.rewind_obstacle and not known.rewind_obstacle:
             self._records[record.name] = replace(known, rewind_obstacle=record.rewind_obstacle)
             self._put(record.name, rewind_obstacle=record.rewind_obstacle)
+
+    def _report_verdict(self, record: QueryRecord) -> None:
+        """Queue a report of what a query's plan allows and joins, unless the metastore shows that."""
+        known = self._records[record.name]
+        if record.verdict not in (None, known.verdict) and self._lineage_reports[record.name] < _REPORTS_MAX:
+            self._records[record.name] = replace(known, replay=record.replay)
+            self._lineage_reports[record.name] += 1
+            self._put(record.name, replay=record.replay)
 
     def report_start(self, query: str) -> None:
         """Queue a report that the script has started a known query which its deploy has not seen."""

@@ -354,7 +354,8 @@ class Inspection:
 
     `evaluation`, which is not stored, says by query which steps run in Arrow and which in Spark. `imports` are the
     queries whose state was read from a Spark checkpoint. `export_obstacles` says for each query on the engine why it
-    could not be exported to Spark, or is empty for one that could.
+    could not be exported to Spark, or is empty for one that could. `unsafe_functions` says, by query, what the
+    source of a function does although it is declared idempotent.
     """
 
     script: Script
@@ -365,6 +366,7 @@ class Inspection:
     evaluation: Mapping[str, str] = field(default_factory=dict)
     imports: tuple[SpooledQuery, ...] = ()
     export_obstacles: Mapping[str, str] = field(default_factory=dict)
+    unsafe_functions: Mapping[str, str] = field(default_factory=dict)
 
 
 def _tupled(value: Any) -> Any:

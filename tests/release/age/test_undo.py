@@ -55,6 +55,20 @@ sums.writeStream.queryName("sums").format("kafka").outputMode("update").start(to
 numbers.writeStream.queryName("rows").format("delta").start(os.path.abspath("rows"))
 spark.streams.awaitAnyTermination()
 """
+NEIGHBOURS = """
+import os
+from pyspark.sql import SparkSession
+FACTOR = 1
+spark = SparkSession.builder.getOrCreate()
+kafka, topic = {"kafka.bootstrap.servers": os.environ["BROKERS"]}, os.environ["TOPIC"]
+records = spark.readStream.format("kafka").load(subscribe=topic, startingOffsets="earliest", **kafka)
+rows = records.selectExpr(f"bigint(string(value)) * {FACTOR} AS n")
+rows.writeStream.queryName("rows").start(os.path.abspath("rows"))
+recent = records.where("timestamp > now() - INTERVAL 1 HOUR").selectExpr("bigint(string(value)) AS n")
+recent.writeStream.queryName("recent").start(os.path.abspath("recent"))
+records.selectExpr("uuid()").writeStream.queryName("counted").foreachBatch(lambda batch, _: batch.count()).start()
+spark.streams.awaitAnyTermination()
+"""
 DAY_S = 86_400
 # The start of a window.
 FIRST_DAY_S = 19_998 * DAY_S
@@ -74,7 +88,7 @@ class Job(ScriptWorld):
     def deploy_with(self, factor):
         self.write("job.py", self._code.replace("FACTOR = 1", f"FACTOR = {factor}"))
         words = ("deploy", "-p", self.name, "--replace", *LAUNCH_LINE, *self._flags, "job.py")
-        self.command(*words, cwd=self.folder, **self.variables)
+        return self.command(*words, cwd=self.folder, **self.variables)
 
     def await_(self, what, found):
         def is_found():
@@ -150,6 +164,25 @@ def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, u
         assert "Tables are not checked" in job.command("snapshots", "list", unique).stdout
 
 
+def test_a_bug_in_one_query_is_undone_beside_one_that_selects_by_the_clock(settings, unique, tmp_path):
+    with closing(Job(settings, unique, tmp_path / "project", NEIGHBOURS)) as job:
+        deployed = " ".join(job.deploy_with(1).stdout.split())
+        assert "removes the rows" in deployed and f"needs --allow-differences {unique}.recent" in deployed
+        job.send(*"12")
+        job.run_until_end()
+        job.deploy_with(100)
+        job.send("3")
+        job.run_until_end()
+
+        undo = ("rewind", unique, "--before-revision", "2", "--revert", "--yes")
+        rejected = job.command(*undo, "--query", "recent", "--allow-differences", "recent", code=1)
+        assert "changes the plans of other queries" in rejected.stderr and "queries=`rows`" in rejected.stderr
+        assert "the Python functions of counted" in " ".join(job.command(*undo, "--query", "rows").stdout.split())
+        job.run_until_end()
+        for folder in ("rows", "recent"):
+            assert [(1,), (2,), (3,)] == rows_of(map(pq.read_table, listed_files(job.folder / folder)))
+
+
 class Sales(Job):
     """The four queries of `undo_job.py`, and what they should have written."""
 
@@ -222,7 +255,8 @@ def test_four_year_old_queries_lose_a_bug_despite_a_kill_at_every_step(tmp_path,
             with quick_compiler():
                 make_old(stack, settings, job.registry, job.name)
             write_points(settings, job.row)
-            before_bug = Request(at_ms=now_ms())
+            # Each day has a restore point here, so the deduplication's replay does not differ.
+            before_bug = Request(at_ms=now_ms(), allow_differences=("firsts",))
             run_the_bug(job)
             job.command("revert", job.name)
             # One Spark session serves all attempts.

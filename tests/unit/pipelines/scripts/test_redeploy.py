@@ -6,7 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from ops.cli.deploy_script import _show_dry_run
+from ops.undo.outlook import Outlook
 from pipelines.config.settings import Settings
+from pipelines.delivery.restore.plan import Effect
 from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.script_runtime.queries.live import Queries
@@ -68,10 +70,11 @@ def test_a_variable_that_only_env_named_is_kept(monkeypatch, tmp_path):
 
 def test_a_dry_run_lists_every_query_with_its_steps(capsys, tmp_path):
     script = Script("job.py", "code", queries=(replace(KNOWN, name="copy", engine=ROLLFORWARD), KNOWN))
-    _show_dry_run(
-        Settings(home=tmp_path), "p", Inspection(script, (), b"", {}, (), {"copy": "all in Arrow"}), [], json=False
-    )
+    found = Inspection(script, (), b"", {}, (), {"copy": "all in Arrow"})
+    undo = {"copy": Outlook(Effect.REMOVED), "out": Outlook(obstacle="it has state")}
+    _show_dry_run(Settings(home=tmp_path), "p", found, [], undo, json=False)
     copy, out, end = capsys.readouterr().out.split("\n\n")
-    assert copy.startswith("Query copy") and copy.endswith("all in Arrow")
-    assert out.startswith("Query out") and KNOWN.reason in out and out.endswith("all in Spark")
+    assert copy.startswith("Query copy") and copy.endswith("all in Arrow\n  undo       removes the rows")
+    assert out.startswith("Query out") and KNOWN.reason in out and "all in Spark\n" in out
+    assert out.endswith("not possible, because it has state")
     assert end == "Would create no topics.\nNothing was changed.\n"

@@ -1,0 +1,151 @@
+"""What a rewind of each query will need, as far as a deploy can tell. The rewind itself also checks points and input."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ops.actions.rewind_readers import spark_readers
+from ops.actions.rewind_sinks import plain_sink_plan
+from ops.actions.rewind_sql_sinks import sql_copies
+from ops.undo.differences import cut_back_tables, keeps_rows, of_joiners
+from pipelines.admin.rewind import topic_readers, why_not_rewritable
+from pipelines.config.settings import Settings
+from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
+from pipelines.metastore.deploy import deployed_chains
+from pipelines.metastore.pipeline_body import StageEntry, empty_body
+from pipelines.metastore.registry import PipelineDefinition, Registry, definition_of
+from pipelines.plan.replay import Cause, ReplayVerdict
+from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
+from pipelines.plan.sql_replay import sql_verdict
+from pipelines.scripts.deployment.definition import Inspection, QueryRecord
+from pipelines.scripts.deployment.lineage import stream_readers
+from statestore.kafka.admin import Admin
+
+REPEATS, DIFFERENCES = "--allow-repeats", "--allow-differences"
+_EFFECTS = {
+    Effect.REMOVED: "removes the rows",
+    Effect.CORRECTED: "corrects the rows",
+    Effect.RESENT: "sends rows again",
+}
+_STAY = "its sink keeps the rows of the first pass"
+
+
+@dataclass(frozen=True)
+class Outlook:
+    """How a query can be undone.
+
+    obstacle: why every rewind of it is rejected; empty if it is not.
+    needs: the options that every rewind needs, each with its reason.
+    risks: what makes some rewinds need `--allow-differences`.
+    """
+
+    effect: Effect | None = None
+    obstacle: str = ""
+    needs: Mapping[str, str] = field(default_factory=dict)
+    risks: tuple[str, ...] = ()
+
+    @property
+    def cell(self) -> str:
+        """The outlook in a few words."""
+        if self.effect is None:
+            return "not possible"
+        flags = " and ".join(dict.fromkeys(option.split()[0] for option in self.needs))
+        return f"needs {flags}" if flags else _EFFECTS[self.effect] + ", with limits" * bool(self.risks)
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether there is more to say than the `cell`. Rows that stay in a sink need no explanation."""
+        return bool(self.obstacle or self.risks or set(self.needs.values()) - {_STAY})
+
+    def describe(self) -> str:
+        """The outlook on one line, with its reasons."""
+        if self.effect is None:
+            return f"not possible, because {self.obstacle}"
+        needs = [f"needs {option}, because {reason}" for option, reason in self.needs.items()]
+        return "; ".join(
+            [*(needs or [_EFFECTS[self.effect]]), *(f"needs {DIFFERENCES} if {each}" for each in self.risks)]
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        about = {"effect": self.effect and self.effect.value, "needs": list(self.needs), "text": self.describe()}
+        return {"possible": self.effect is not None, **about}
+
+
+def script_outlooks(settings: Settings, registry: Registry, pipeline: str, found: Inspection) -> dict[str, Outlook]:
+    """The outlook of each query that a deploy has `found`, whether or not that is stored."""
+    entries: list[StageEntry] = [
+        {"plan": stage.text, "batches_topic_id": "", "changelog_topic_id": ""} for stage in found.stages
+    ]
+    row = definition_of(pipeline, {**empty_body(), "script": found.script.to_json(), "queries": entries}, None)
+    rows = [row, *(each for each in registry.pipelines() if each.name != pipeline)]
+    return {record.name: _of_script(settings, rows, found, record) for record in found.script.queries}
+
+
+def sql_outlooks(settings: Settings, registry: Registry, row: PipelineDefinition) -> dict[str, Outlook]:
+    """The outlook of each query of a deployed SQL pipeline."""
+    rows = [row, *(each for each in registry.pipelines() if each.name != row.name)]
+    plans = {name: sql_plan_of(chain[-1].stage) for name, chain in deployed_chains(row).items()}
+    return {name: _of_sql(settings, rows, name, plan) for name, plan in plans.items() if plan is not None}
+
+
+def _of_script(
+    settings: Settings, rows: Sequence[PipelineDefinition], found: Inspection, record: QueryRecord
+) -> Outlook:
+    name, verdict = record.name, record.verdict
+    if record.rewind_obstacle or verdict is None:
+        return Outlook(obstacle=record.rewind_obstacle or "its plan could not be analysed")
+    if not verdict.can_remove_rows:
+        stages, unsafe = [each for each in found.stages if each.query == name], found.unsafe_functions.get(name)
+        sink = plain_sink_plan(found.script, record, stages, is_safe=not unsafe)
+        return _outlook(
+            settings, rows, name, record.topic, verdict, sink, f"its function {unsafe}" if unsafe else _STAY
+        )
+    if readers := [each.name for location in record.outputs for each in stream_readers(rows, location)]:
+        return Outlook(obstacle=f"its sink is the source of {', '.join(readers)}")
+    return _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
+
+
+def _of_sql(settings: Settings, rows: Sequence[PipelineDefinition], name: str, plan: SqlPlan) -> Outlook:
+    query = plan.query
+    if (single := deployed_chains(rows[0])[name][-1].sql) is not None and not single.stateless:
+        source = Admin(settings.kafka_config()).describe([single.source.topic]).get(single.source.topic)
+        if why := why_not_rewritable(single, source_partitions=0 if source is None else source.partitions):
+            return Outlook(obstacle=why)
+    sink = sql_sink_plan(query.output_topic, is_table=query.changelog or not query.stateless)
+    sink = replace(sink, copies=sql_copies(settings, rows[0], rows[0], query.output_topic))
+    return _outlook(settings, rows, name, query.output_topic, sql_verdict(plan), sink, _STAY)
+
+
+def _outlook(
+    settings: Settings,
+    rows: Sequence[PipelineDefinition],
+    query: str,
+    topic: str,
+    verdict: ReplayVerdict,
+    sink: SinkPlan,
+    stays: str,
+) -> Outlook:
+    """`rows` are all pipelines, beginning with the query's. `stays` is why its sink would get rows twice."""
+    if settings.snapshot_config() is None:
+        return Outlook(obstacle="snapshots are turned off")
+    row, needs = rows[0], {REPEATS: stays} if sink.needs_allow_repeats else {}
+    if topic and (readers := topic_readers(rows, topic, except_of_tables=True)):
+        return Outlook(obstacle=f"its topic is the source of {', '.join(readers)}")
+    if topic and (readers := spark_readers(rows, topic)):
+        needs.setdefault(REPEATS, f"its topic is the source of {', '.join(readers)}")
+    can_lose = not keeps_rows(row, query, sink)
+    if can_lose and verdict.against_rewinds:
+        needs[f"{DIFFERENCES} {row.name}.{query}"] = "; and ".join(cause.text for cause in verdict.against_rewinds)
+    for location in cut_back_tables(settings, row, query, sink):
+        for each in of_joiners(rows, location):
+            needs.setdefault(f"{DIFFERENCES} {each.query}", "that query joins this one's sink")
+    return Outlook(sink.effect, "", needs, tuple(_risks(verdict)) if can_lose else ())
+
+
+def _risks(verdict: ReplayVerdict) -> Iterator[str]:
+    if Cause.RATE_LIMIT in verdict.causes:
+        yield "maxOffsetsPerTrigger would split the replay of several partitions"
+    if tables := ", ".join(each.location for each in verdict.joins if each.is_delta):
+        yield f"{tables} has changed since the restore point"

@@ -1,0 +1,83 @@
+"""What a deploy says about a later rewind, and which joining queries a rewind has to name."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from ops.undo.differences import of_joiners
+from ops.undo.outlook import script_outlooks
+from pipelines.config.settings import Settings
+from pipelines.metastore.pipeline_body import empty_body
+from pipelines.metastore.registry import definition_of
+from pipelines.plan.replay import Cause, JoinedTable, ReplayVerdict
+from pipelines.scripts.deployment.definition import SPARK, Inspection, QueryRecord, Script
+
+LAKE = "file:///lake/orders"
+
+
+def query(name="q", *causes, joins=(), removes=True, **fields):
+    record = QueryRecord(name, SPARK, "", "", f"delta {LAKE}", "", "", outputs=(LAKE,) * (name == "q"))
+    return replace(record, **{"replay": ReplayVerdict(causes, joins, removes).to_json(), **fields})
+
+
+def function(**fields):
+    return query(removes=False, sink="foreachBatch save", **fields)
+
+
+def pipeline(name, *queries, state="stopped"):
+    script = Script("job.py", "", queries=queries)
+    return definition_of(name, {**empty_body(), "script": script.to_json()}, {"state": state})
+
+
+def outlook(*queries, others=(), idempotent=(), unsafe=None, **settings):
+    script = Script("job.py", "", queries=queries, idempotent=idempotent)
+    found = Inspection(script, (), b"", {}, (), unsafe_functions=unsafe or {})
+    return script_outlooks(Settings(**settings), SimpleNamespace(pipelines=lambda: others), "shop", found)["q"]
+
+
+@pytest.mark.parametrize(
+    ("record", "cell", "reason"),
+    [
+        (query(), "removes the rows", ""),
+        (query("q", Cause.INITIAL_STATE), "removes the rows", ""),
+        (query("q", Cause.CLOCK), "needs --allow-differences", "--allow-differences shop.q, because which rows"),
+        (query("q", Cause.RATE_LIMIT), "removes the rows, with limits", "if maxOffsetsPerTrigger"),
+        (query(joins=(JoinedTable("file:///rates", True),)), "removes the rows, with limits", "file:///rates has"),
+        (query(joins=(JoinedTable(LAKE, True),)), "needs --allow-differences", "joins this one's sink"),
+        (query(rewind_obstacle="it keeps state"), "not possible", "because it keeps state"),
+        (function(), "needs --allow-repeats", ""),
+        (query("q", Cause.CLOCK, removes=False, sink="kafka events"), "needs --allow-repeats", ""),
+    ],
+)
+def test_the_column_says_what_a_rewind_does_or_needs(record, cell, reason):
+    found = outlook(record)
+    assert (cell, bool(reason)) == (found.cell, found.has_limits)
+    assert reason in found.describe()
+
+
+def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
+    assert "sends rows again" == outlook(function(), idempotent=("q",)).cell
+    unsafe = outlook(function(), idempotent=("q",), unsafe={"q": "appends its rows"})
+    assert "needs --allow-repeats, because its function appends its rows" == unsafe.describe()
+
+
+def test_the_queries_of_other_pipelines_count():
+    reader, joiner = query("r", sources=(("table", LAKE),)), query("j", joins=(JoinedTable(f"{LAKE}/day=1"),))
+    assert "its sink is the source of silver.r" == outlook(query(), others=[pipeline("silver", reader)]).obstacle
+    assert ["--allow-differences gold.j"] == outlook(query(), others=[pipeline("gold", joiner)]).to_json()["needs"]
+
+
+@pytest.mark.parametrize(
+    ("backfill", "state", "may_join"),
+    [
+        ({"method": "range", "needs_current_tables": False}, "running", False),
+        ({"method": "range", "needs_current_tables": True}, "stopped", True),
+        ({"method": "none"}, "running", True),
+        ({}, "running", True),
+        ({}, "stopped", False),
+    ],
+)
+def test_a_query_of_an_earlier_release_may_join_any_table(backfill, state, may_join):
+    old = pipeline("old", query("j", replay={}, backfill=backfill), state=state)
+    assert ["old.j"] * may_join == [each.query for each in of_joiners([old], LAKE)]
