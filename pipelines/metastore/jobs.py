@@ -189,7 +189,7 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
     """The script with what a later deploy of the same code may change.
 
     That is its backfills' declarations and plans and expected locations, variables that are no longer saved, and
-    differences from Spark that an earlier release did not record.
+    differences from Spark and deletions of checkpoints that an earlier release did not record.
     """
     again = {query["name"]: query for query in deployed_again["queries"]}
     queries = []
@@ -198,6 +198,8 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
         changes = {"backfill": new["backfill"]} if new.get("backfill") else {}
         if "locations" in query and new.get("locations", query["locations"]) != query["locations"]:
             changes |= {"locations": new["locations"], "in_use": query.get("in_use", query["locations"])}
+        if new.get("starts_afresh"):
+            changes["starts_afresh"] = True
         if new.get("differences") and "differences" not in query:
             changes["differences"] = new["differences"]
         queries.append(query | changes)

@@ -123,6 +123,12 @@ class PointStore:
             entries.append(PointEntry(self.prefix + match[0], batch, at_ms, revision, match["reason"], is_undone))
         return sorted(entries, key=lambda entry: (entry.batch, entry.at_ms))
 
+    def last_batch(self) -> int:
+        """The highest batch that a point or a rewind has recorded; -1 if there is none."""
+        names = self._names()
+        points = (int(match["batch"]) for match in map(_POINT.fullmatch, names) if match)
+        return max([-1, *points, *(batches[-1] for batches in _undone_batches(names).values())])
+
     def delete(self, is_expired: Callable[[PointEntry], bool]) -> None:
         """Delete points, and then the records of rewinds and of compaction settings that precede all the others."""
         entries = self.entries()

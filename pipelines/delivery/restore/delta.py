@@ -18,6 +18,7 @@ from pyspark.sql import functions as F
 from pipelines.delivery.delta_log import BACKFILL_NOTE, REWIND_NOTE, Commit
 from pipelines.delivery.hadoop import Folder, in_parallel
 from pipelines.delivery.restore.base import Mark, not_restorable
+from pipelines.delivery.restore.plan import OTHER_IDENTITIES
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.java import called
 from statestore.errors import InvalidInput
@@ -198,4 +199,5 @@ class DeltaRestore:
 def _is_foreign(commit: Commit, mark: Mark, owner: str) -> bool:
     """Whether the commit changes rows, and is no batch, backfill or rewind of the query."""
     is_signed = commit.note == BACKFILL_NOTE + owner or commit.note.startswith(f"{REWIND_NOTE}{owner} (")
-    return commit.changes_rows and not is_signed and mark["identity"] not in commit.applications
+    is_batch = not commit.applications.isdisjoint([mark["identity"], *mark.get(OTHER_IDENTITIES, ())])
+    return commit.changes_rows and not is_signed and not is_batch

@@ -154,6 +154,9 @@ class FileRestore:
             raise not_restorable(self._folder.url(), "another query has written to it since then", other=claim["owner"])
         if checkpoint is not None:
             own = last_planned(self._session, checkpoint)
+            if own < 0:
+                # The checkpoint is lost, and nothing else counts the query's batches.
+                return
         elif has_claimed and mark["batch"] is not None:
             own = min(log_id, mark["last"] + claim["batch"] - mark["batch"])
         else:

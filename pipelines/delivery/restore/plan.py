@@ -9,6 +9,8 @@ from typing import Any
 
 from pipelines.delivery.formats import sink_format
 
+# A field that a sink's mark gains when its point is read: the ids of the query's other checkpoints on Spark.
+OTHER_IDENTITIES = "other_identities"
 _RESENT = "results are sent again; a key that the replay does not write keeps its last value, even a wrong one"
 _REPEATED = "rows written after the point stay, and the replay writes them a second time"
 _MERGE = "a MERGE that only inserts, or that updates only for a newer time, ignores the corrected rows"
