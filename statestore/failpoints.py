@@ -221,6 +221,7 @@ PIPELINE_REWIND_POINTS = (
 )
 # For a query on Spark: in its driver, and in the order of its rewind. The rename is that of each file of the checkpoint.
 SPARK_POINT_POINTS = ("spark-point.before-put",)
+LOST_CHECKPOINT_POINTS = ("lost-checkpoint.warned",)
 SPARK_REWIND_POINTS = (
     "spark-rewind.before-rename",
     "spark-rewind.sink-padded",
@@ -350,6 +351,7 @@ ALL_POINTS = (
     *GENERATION_POINTS,
     *RESCALE_POINTS,
     *SPARK_POINT_POINTS,
+    *LOST_CHECKPOINT_POINTS,
     *SPARK_REWIND_POINTS,
     *PIPELINE_REWIND_POINTS,
     *ROLLBACK_POINTS,

@@ -39,6 +39,7 @@ def recover(
 
     Use it when the driver is dead or hung, or a store is lost. The state is restored to the last commit. Written rows
     stay. If a task cannot be restored, the command shows why each strategy fails, starts nothing, and exits with 1.
+    It also fails if a query on Spark has lost its checkpoint, and a new start would skip or repeat rows.
 
     To undo a bad deploy, use `rewind`. Here, --at and --to-batch take a stopped pipeline's state and offsets to exactly
     that batch, and remove no rows. SQL tables are corrected. Streams and scripts write the later rows again. The

@@ -17,14 +17,12 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.script_runtime.idle_script import IdleScript
 from pipelines.script_runtime.queries.locations import default_checkpoint, sink_and_state
-from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT
+from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, OWN_CHECKPOINT
 from pipelines.scripts.spark_state.query import root_cause
 from pipelines.spark import child_process
 from pipelines.spark.errors import SPARK_ERRORS
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.runtime import logs
-
-_OWN_CHECKPOINT = "Spark checkpoint "
 
 
 class _Calls:
@@ -66,7 +64,7 @@ class _Calls:
             return default_checkpoint(
                 state.removeprefix(DEFAULT_CHECKPOINT), self._row.deployed_at, self._records[query]
             )
-        return state.removeprefix(_OWN_CHECKPOINT) if state.startswith(_OWN_CHECKPOINT) else None
+        return state.removeprefix(OWN_CHECKPOINT) if state.startswith(OWN_CHECKPOINT) else None
 
 
 def main() -> None:

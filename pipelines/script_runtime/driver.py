@@ -25,6 +25,7 @@ from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.progress import Activity
 from pipelines.host.error_record import ErrorRecord
 from pipelines.host.processes import own_agent
+from pipelines.metastore.checkpoint_uses import Cause
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.pipeline_body import revision_of
@@ -277,7 +278,7 @@ class ScriptDriver(PipelineDriver):
         if not self._queries.all():
             raise ScriptFailed("the script ended without starting a query", hint="see its output in the driver's log")
         reach("script.ended")
-        set_desired_state(self.name, STOPPED, self._settings, self._registry)
+        set_desired_state(self.name, STOPPED, self._settings, self._registry, cause=Cause.FINISH)
         self._has_finished = True
         log.info("the script has finished", pipeline=self.name)
 
@@ -365,6 +366,7 @@ class ScriptDriver(PipelineDriver):
             self._host.join(_GRACE_S)
         if not self._aborted.is_set():
             self._handler.join(_GRACE_S)
+        self._launcher.checkpoints.close(_GRACE_S)
 
     def _active_queries(self) -> list[str]:
         if self._aborted.is_set():

@@ -35,7 +35,12 @@ from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
 from pipelines.script_runtime.hosting.later_queries import later_start
-from pipelines.script_runtime.hosting.restarts import overwrite_notices, require_restartable
+from pipelines.script_runtime.hosting.restarts import (
+    discards_checkpoint,
+    overwrite_notices,
+    require_restartable,
+    temporary_notices,
+)
 from pipelines.script_runtime.hosting.spark_guard import guard_jvm
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
@@ -307,6 +312,7 @@ class Inspector:
             self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
             self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
             planned = self._judged(script, frame, self._with_locations(frame, planned))
+            self._notices += temporary_notices(frame.sparkSession, planned, self._settings)
         self._import.add(script, frame, planned)
         self._planned.append(planned)
         self._cores = frame.sparkSession.sparkContext.defaultParallelism
@@ -347,7 +353,8 @@ class Inspector:
         if state.startswith(DEFAULT_CHECKPOINT) and planned.record.state.startswith(DEFAULT_CHECKPOINT):
             state = planned.record.state
         locations = (self._secrets.masked(sink), self._secrets.masked(state))
-        return replace(planned, record=replace(planned.record, locations=locations))
+        starts_afresh = discards_checkpoint(frame.sparkSession, planned, self._deletions)
+        return replace(planned, record=replace(planned.record, locations=locations, starts_afresh=starts_afresh))
 
     def _kafka_advice(self, frame: DataFrame, writer: Writer) -> list[str]:
         """The service's settings for the Java truststores and logins of a query."""

@@ -58,6 +58,7 @@ class ScriptPipeline:
         finally:
             queries.stop_all()
             launcher.writes.close(60)
+            launcher.checkpoints.close(60)
 
     def close(self):
         self._exits.close()

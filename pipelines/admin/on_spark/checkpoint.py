@@ -4,10 +4,13 @@ Nothing is deleted, because sinks skip the batch ids that they have seen. Instea
 offsets follow the last planned one, which need not have finished. It takes two, because a starting query asks its
 sources for the range between its last two batches.
 
-    1 offsets/N      Spark cannot start now, because batch N - 1 is missing
+    1 offsets/N      Spark cannot start now, because batch N - 1 is missing; then `metadata`, if that is lost
     2 empty batches up to N in a file sink's log, whose ids must be consecutive
     3 commits/N and then commits/N - 1, so that the last commit always has its offsets
     4 offsets/N - 1  Spark can start again
+
+The same steps rebuild a checkpoint that is lost, and take one that has begun anew back to a point of its predecessor.
+Such a checkpoint cannot tell which ids the sink has seen, so N is far above all that are known.
 """
 
 from __future__ import annotations
@@ -19,20 +22,24 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.admin.on_spark.points import DeltaSource, Locations, kafka_offsets
+from pipelines.admin.on_spark.points import DeltaSource, Locations, SparkPosition, kafka_offsets
 from pipelines.delivery.file_log import FileLog, sink_target
 from pipelines.delivery.guarantees import is_file_format
 from pipelines.delivery.hadoop import OWN_FOLDER, Folder
 from pipelines.delivery.lake.checkpoint import query_ids
+from pipelines.delivery.spark_logs import COMMIT_ENTRY
 from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
 from statestore.failpoints import reach
+from statestore.runtime.clock import now_ms
 
 # Spark ignores these settings in its offset log, and does not copy them to later batches.
 _OWN_SETTINGS = "rollforward."
 _REWOUND_TO = f"{_OWN_SETTINGS}rewoundTo"
 _REVISIONS = f"{OWN_FOLDER}/revisions"
+# More batches than can have run after the last restore point and the last report.
+_UNKNOWN_BATCHES = 1_000_000
 
 
 @dataclass(frozen=True)
@@ -74,6 +81,15 @@ class StatelessCheckpoint:
         """The last planned batch. There must be one."""
         return self._entry(self._files.numbers("offsets")[-1])
 
+    def continues(self, query_id: str, batch: int) -> bool:
+        """Whether this is the checkpoint with that id, and has got as far as that batch."""
+        committed = self.committed()
+        return self.query_id() == query_id and committed is not None and committed.batch >= batch
+
+    def is_empty(self) -> bool:
+        """Whether no batch is planned here."""
+        return not self._files.numbers("offsets")
+
     def before_first_batch(self) -> OffsetEntry | None:
         """The starting offsets as batch -1, once a batch is planned. None unless all sources are Kafka, which stores them."""
         last = self.planned()
@@ -98,19 +114,31 @@ class StatelessCheckpoint:
         for older in self._files.numbers(folder)[:-1]:
             self._files.delete(f"{folder}/{older}")
 
-    def move_back(self, batch: int, offsets: Sequence[str], file_sink: str) -> int:
-        """Make the stopped query continue from the `offsets` of an earlier `batch`, and return the last batch id.
+    def move_back(self, batch: int, position: SparkPosition, file_sink: str, *, known_batch: int) -> int:
+        """Make the stopped query continue from its `position` after an earlier `batch`, and return the last batch id.
+
+        known_batch: the highest id that any of the query's checkpoints is known to have had.
 
         A second call finishes the work of an interrupted one, and otherwise changes nothing.
         """
-        last = self.planned()
-        number = last.batch if last.rewound_to == batch else last.batch + 2
+        offsets = position.offsets
+        last = _stand_in(offsets) if self.is_empty() else self.planned()
+        if self.continues(position.query_id, batch):
+            seen, margin = last.batch, 0
+        elif file_sink:
+            seen, margin = max(last.batch, FileLog(self._files.session, file_sink).last()), 0
+        else:
+            seen, margin = max(last.batch, known_batch), _UNKNOWN_BATCHES
+        is_begun = (last.batch, last.rewound_to, list(last.offsets)) == (seen, batch, list(offsets))
+        number = seen if is_begun else seen + margin + 2
         # The newest entries have the format versions and settings that Spark expects of this checkpoint.
-        commit = self._files.lines(f"commits/{self._files.numbers('commits')[-1]}")
+        commits = self._files.numbers("commits")
+        commit = self._files.lines(f"commits/{commits[-1]}") if commits else [COMMIT_ENTRY]
         conf = {key: value for key, value in last.metadata.get("conf", {}).items() if not key.startswith(_OWN_SETTINGS)}
         metadata = {**last.metadata, "conf": {**conf, _REWOUND_TO: str(batch)}}
         entry = [last.version, json.dumps(metadata), *offsets]
         self._create(f"offsets/{number}", entry)
+        self._create("metadata", [json.dumps({"id": position.query_id})])
         if file_sink:
             sink_log = FileLog(self._files.session, file_sink)
             for empty in range(sink_log.last() + 1, number + 1):
@@ -131,6 +159,15 @@ class StatelessCheckpoint:
             self._files.write(f"{name}.tmp", "\n".join(lines).encode())
             reach("spark-rewind.before-rename")
             self._files.move(f"{name}.tmp", name)
+
+
+def _stand_in(offsets: Sequence[str]) -> OffsetEntry:
+    """What takes the place of the last entry in an offset log that is lost. A query without state needs no settings."""
+    metadata = {"batchWatermarkMs": 0, "batchTimestampMs": now_ms(), "conf": {}}
+    # Version 2 of the log puts the source's name first.
+    if offsets[0].partition("{")[0]:
+        return OffsetEntry(-1, "v2", {**metadata, "sourceMetadataInfo": {}, "version": 2}, offsets)
+    return OffsetEntry(-1, "v1", metadata, offsets)
 
 
 def locations_of(frame: DataFrame, writer: Writer, checkpoint: str) -> Locations:

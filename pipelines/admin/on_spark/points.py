@@ -7,7 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from pipelines.admin.on_spark.history import PointHistory
 from pipelines.config.settings import Settings
+from pipelines.metastore.checkpoint_uses import CheckpointUse
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from statestore.errors import InvalidInput
@@ -111,11 +113,16 @@ def checkpoint_point_store(
     return PointStore(open_objects(config.objects), row.name, record.name, incarnation)
 
 
-def spark_point_store(row: PipelineDefinition, query: str, settings: Settings) -> PointStore | None:
-    """The points of the query's newest checkpoint; None if there are none. Raises like `restorable_record`."""
+def spark_point_store(row: PipelineDefinition, query: str, settings: Settings) -> PointHistory | None:
+    """The points of all checkpoints at the query's location; None if there are none. Raises like `restorable_record`."""
     without_id = checkpoint_point_store(row, restorable_record(row, query), "", settings)
     if without_id is None:
         return None
     prefix = without_id.prefix.removesuffix("/")
-    stores = [each for each in point_stores(without_id.objects, row.name) if each.prefix.startswith(prefix)]
-    return max(stores, key=lambda store: max((entry.at_ms for entry in store.entries()), default=0), default=None)
+    stores = {
+        store.prefix.removeprefix(prefix).removesuffix("/"): store
+        for store in point_stores(without_id.objects, row.name)
+        if store.prefix.startswith(prefix)
+    }
+    in_use = row.checkpoints.get(query, CheckpointUse()).query_id
+    return PointHistory(row.name, stores, in_use) if stores else None

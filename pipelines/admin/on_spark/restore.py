@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache, cached_property
 from itertools import chain
 from typing import Any
 
+from pipelines.admin.on_spark.history import PointHistory
 from pipelines.admin.on_spark.points import (
     READ_AGAIN_HINT,
     SparkPosition,
     TopicOffsets,
-    checkpoint_point_store,
     kafka_offsets,
     restorable_record,
+    spark_point_store,
 )
 from pipelines.admin.replay_start import ReplayStart
 from pipelines.admin.restore import RestoreCheck
@@ -22,7 +25,8 @@ from pipelines.admin.rewind import Rewound, require_no_topic_reader
 from pipelines.admin.rewind_backfills import backfills_since
 from pipelines.admin.rewind_input import TopicInput
 from pipelines.config.settings import Settings
-from pipelines.metastore.positions import Position, record_position
+from pipelines.metastore.checkpoint_uses import DISPOSABLE, CheckpointUse
+from pipelines.metastore.positions import Position, read_positions, record_position
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.definition import SourceKind
 from statestore.errors import InvalidInput, RollforwardError
@@ -34,6 +38,7 @@ from statestore.snapshots.points import RestorePoint
 # Takes a query's name, a function and arguments. It calls the function with the `FoundQuery` and those arguments.
 ScriptCall = Callable[..., Any]
 _KAFKA_NOTE = "Spark replays the records as one backlog, in a single batch unless the source sets maxOffsetsPerTrigger"
+_LOST_NOTE = "the checkpoint of that time is lost, and is rebuilt from the point"
 _DELTA_NOTE = (
     "Spark replays the table as one backlog, in batches of maxFilesPerTrigger; "
     "do not VACUUM that table until the query has caught up"
@@ -57,7 +62,6 @@ class SparkRestore:
         self._removes_rows = removes_rows
         self._admin = Admin(settings.kafka_config())
         self._input = cache(self._open_input)
-        self._history = cache(self._list_history)
         self._ends = cache(self._admin.ends)
 
     def refusal(self, point: RestorePoint) -> RollforwardError | None:
@@ -86,8 +90,10 @@ class SparkRestore:
         position = SparkPosition.from_json(point.position)
         starts = kafka_offsets(position.offsets)
         start = self._start if self._removes_rows else None
-        last, tables_latest_ms = call(point.query, check_position, point.batch, position, start)
-        ends = kafka_offsets(last)
+        last, tables_latest_ms = call(point.query, check_position, point.batch, position, start, self._query_ids)
+        if last is None:
+            self._require_rebuildable(position)
+        ends = self._read_until(last, starts)
         for topic in ends.keys() - starts.keys():
             if topic in self._record.topics or SourceKind.PATTERN in self._kinds:
                 # Spark reads a topic that is new to a checkpoint from its beginning.
@@ -95,10 +101,12 @@ class SparkRestore:
             else:
                 del ends[topic]
         notes = [_KAFKA_NOTE] if ends else []
+        if last is None:
+            notes.append(_LOST_NOTE)
         if position.locations.tables:
             notes.append(_DELTA_NOTE)
         if start is not None:
-            inputs = {topic: self._input(topic, position.query_id) for topic in (*starts, *ends)}
+            inputs = {topic: self._input(topic) for topic in (*starts, *ends)}
             notes += [note for topic in starts for note in inputs[topic].unrecorded_notes(point.at_ms)]
             latest_ms = (each.latest_start_ms(self._offsets(each, position), point.at_ms) for each in inputs.values())
             notes += start.notes(chain(tables_latest_ms, latest_ms))
@@ -110,18 +118,46 @@ class SparkRestore:
         from pipelines.admin.on_spark.in_script import restore_position
 
         position = SparkPosition.from_json(point.position)
-        batch, ends = call(point.query, restore_position, point.batch, position)
+        known = [report.batch for report in self._registry.last_batches(self._row.name, point.query)]
+        known.append(point.batch if self._points is None else self._points.last_batch())
+        batch, last = call(point.query, restore_position, point.batch, position, self._query_ids, max(known))
         reach("spark-rewind.moved")
-        if (store := checkpoint_point_store(self._row, self._record, position.query_id, self._settings)) is not None:
-            store.undo(after=point.batch, until=batch)
+        if self._points is not None:
+            self._points.undo_after(point, position.query_id, until=batch)
         reach("spark-rewind.undone")
         starts = kafka_offsets(position.offsets)
+        ends = self._read_until(last, starts)
         # Otherwise the lag would stay at zero until the replay's first batch has ended.
         offsets = {topic: {str(partition): at for partition, at in each.items()} for topic, each in starts.items()}
         restored = Position(time.time(), offsets, fresh_at_ms=self._record.fresh_at_ms)
         record_position(self._registry.engine, self._row, point.query, restored)
         self._registry.mark_incomplete(self._row.name, point.query)
-        return Rewound(point.query, point.batch, batch, _offsets_between(starts, kafka_offsets(ends)))
+        return Rewound(point.query, point.batch, batch, _offsets_between(starts, ends))
+
+    def _read_until(self, last: Sequence[str] | None, starts: TopicOffsets) -> TopicOffsets:
+        """How far the query may have read: to the offsets of its `last` batch, or else to its topics' ends."""
+        if last is not None:
+            return kafka_offsets(last)
+        seen = read_positions(self._registry.engine, self._row).get(self._record.name, Position())
+        found = self._admin.describe(sorted({*starts, *self._record.topics, *seen.offsets}))
+        return {topic: self._ends(topic, partitions=each.partitions) for topic, each in found.items()}
+
+    def _require_rebuildable(self, position: SparkPosition) -> None:
+        """Raise `InvalidInput` unless the query would continue from a checkpoint that this machine rebuilds."""
+        from pipelines.delivery.local_paths import is_shared
+
+        name, message = self._record.name, "query cannot be rewound to this point"
+        if self._record.starts_afresh or self._now.checkpoints.get(name, CheckpointUse()).state == DISPOSABLE:
+            raise InvalidInput(message, query=name, reason="the script keeps no checkpoint", hint=READ_AGAIN_HINT)
+        driver = self._registry.driver(self._row.name)
+        is_local = not is_shared(position.locations.checkpoint, self._settings)
+        if is_local and driver is not None and driver.host != socket.gethostname():
+            raise InvalidInput(
+                message,
+                query=name,
+                reason=f"its checkpoint is not here, and may be on {driver.host}, where it last ran",
+                hint=f"rewind it there; if that machine is gone, first run `rollforward recover {self._row.name}` here",
+            )
 
     def _require_same_sources(self, position: SparkPosition) -> None:
         if lost := _inputs(position.sources) - _inputs(self._record.sources):
@@ -133,7 +169,7 @@ class SparkRestore:
             )
 
     def _require_topic(self, topic: str, position: SparkPosition, at_ms: int) -> None:
-        source, topic_id = self._input(topic, position.query_id), position.topic_ids.get(topic)
+        source, topic_id = self._input(topic), position.topic_ids.get(topic)
         if source.found is not None and topic_id is not None and not is_same_id(topic_id, source.found.topic_id):
             message = "source topic was recreated, so the stored offsets are no longer valid"
             raise InvalidInput(message, topic=topic, hint=READ_AGAIN_HINT)
@@ -147,19 +183,32 @@ class SparkRestore:
         # With `assign`, the query reads no other partitions.
         return self._ends(source.name, partitions=source.found.partitions) | offsets
 
-    def _open_input(self, topic: str, query_id: str) -> TopicInput:
+    def _open_input(self, topic: str) -> TopicInput:
         if not self._removes_rows:
             return TopicInput(self._admin, topic, can_reset=False)
-        return TopicInput(self._admin, topic, self._history(query_id), self._start, can_reset=False)
+        return TopicInput(self._admin, topic, self._compaction, self._start, can_reset=False)
 
-    def _list_history(self, query_id: str) -> CompactionHistory | None:
-        store = checkpoint_point_store(self._row, self._record, query_id, self._settings)
-        return None if store is None else store.compaction()
+    @cached_property
+    def _now(self) -> PipelineDefinition:
+        # A `row` from a revert has no desired state.
+        return self._registry.pipeline(self._row.name)
+
+    @cached_property
+    def _points(self) -> PointHistory | None:
+        row = replace(self._row, checkpoints=self._now.checkpoints)
+        return spark_point_store(row, self._record.name, self._settings)
+
+    @property
+    def _query_ids(self) -> frozenset[str]:
+        return frozenset() if self._points is None else self._points.query_ids
+
+    @cached_property
+    def _compaction(self) -> CompactionHistory | None:
+        return None if self._points is None else self._points.compaction()
 
     @cached_property
     def _start(self) -> ReplayStart:
-        # A `row` from a revert has no desired state.
-        return ReplayStart.of(self._registry.pipeline(self._row.name))
+        return ReplayStart.of(self._now)
 
 
 def _inputs(sources: Sequence[Sequence[str]]) -> set[str]:

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import os
+
 from pyspark.sql import SparkSession
 
+from pipelines.config.settings import Settings
+from pipelines.delivery.local_paths import unshared_path
 from pipelines.script_runtime.hosting.deletions import Deletions, is_within
 from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.compiler.planner import PlannedQuery, is_recoverable, own_checkpoint
+from pipelines.scripts.deployment.definition import HARMLESS_SINKS
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.spark.file_calls import comparable
 from statestore.errors import InvalidInput
 
 _AFRESH = "the script keeps no checkpoint, so these queries start afresh at every restart, and may lose or repeat rows"
+_VANISHES = (
+    "if a restart of the agent's machine or container empties it, the pipeline does not start again; "
+    "use a URL such as s3a://, or a lasting volume"
+)
+_TEMPORARY_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm", "/private/tmp")
 
 
 def require_restartable(session: SparkSession, planned: PlannedQuery, deletions: Deletions) -> list[str]:
@@ -24,7 +34,7 @@ def require_restartable(session: SparkSession, planned: PlannedQuery, deletions:
     deletes_checkpoint = "" if is_temporary else _place_of_deletion(deletions.attempted, checkpoint, "offsets")
     deletes_output = _place_of_deletion(deletions.attempted, output, "_spark_metadata", "_delta_log")
 
-    starts_afresh = planned.compiled is None and (is_temporary or deletes_checkpoint)
+    starts_afresh = discards_checkpoint(session, planned, deletions)
     if deletes_output and not starts_afresh:
         raise _rejected("deletes the query's output, whose rows a restart would not write again", name, deletes_output)
     if deletes_checkpoint and planned.compiled is not None:
@@ -37,6 +47,31 @@ def require_restartable(session: SparkSession, planned: PlannedQuery, deletions:
         what = "keeps the query's files but not its checkpoint, so the query could not restart"
         raise _rejected(what, name, deletes_checkpoint or "a temporary folder")
     return [Notice(f"{_AFRESH}: {name}", _AFRESH, name)]
+
+
+def discards_checkpoint(session: SparkSession, planned: PlannedQuery, deletions: Deletions) -> bool:
+    """Whether the query runs on Spark, and the script deletes its checkpoint or makes it with `tempfile`."""
+    if planned.compiled is not None or not (deletions.attempted or deletions.temporary):
+        return False
+    checkpoint = _checkpoint(session, planned)
+    is_deleted = bool(_place_of_deletion(deletions.attempted, checkpoint, "offsets"))
+    return is_deleted or is_within(checkpoint, *deletions.temporary)
+
+
+def temporary_notices(session: SparkSession, planned: PlannedQuery, settings: Settings) -> list[str]:
+    """For a deploy whose driver an agent will start: a warning if the checkpoint would not outlive its container."""
+    name, writer = planned.record.name, planned.writer
+    if not settings.agent or planned.compiled is not None or planned.record.starts_afresh:
+        return []
+    if writer.format.lower() in HARMLESS_SINKS:
+        return []
+    # The agent's own mounts, and its default location, are not known here.
+    location = own_checkpoint(session, writer) or session.conf.get("spark.sql.streaming.checkpointLocation", None)
+    path = unshared_path(session, location or "", settings)
+    if path is None or not is_within(os.path.normpath(path), *_TEMPORARY_FOLDERS):
+        return []
+    text = f"the checkpoint of {name} is in the temporary folder {path}; {_VANISHES}"
+    return [Notice(text, f"these queries have their checkpoint in a temporary folder; {_VANISHES}", name)]
 
 
 def overwrite_notices(session: SparkSession, planned: PlannedQuery, deletions: Deletions) -> list[str]:
@@ -57,9 +92,12 @@ def overwrite_notices(session: SparkSession, planned: PlannedQuery, deletions: D
 
 def _checkpoint_and_output(session: SparkSession, planned: PlannedQuery) -> tuple[str, str]:
     writer = planned.writer
-    checkpoint = location_of(session, "parquet", own_checkpoint(session, writer) or "", None)
     output = location_of(session, writer.format, writer.options.get("path", ""), writer.table)
-    return comparable(checkpoint), comparable(output)
+    return _checkpoint(session, planned), comparable(output)
+
+
+def _checkpoint(session: SparkSession, planned: PlannedQuery) -> str:
+    return comparable(location_of(session, "parquet", own_checkpoint(session, planned.writer) or "", None))
 
 
 def _place_of_deletion(places: dict[str, str], location: str, *logs: str) -> str:

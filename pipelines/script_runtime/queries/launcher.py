@@ -52,6 +52,7 @@ from pipelines.script_runtime.queries.locations import (
     require_shared_query,
     sink_and_state,
 )
+from pipelines.script_runtime.queries.lost_checkpoints import LostCheckpoints
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
@@ -120,6 +121,7 @@ class Launcher:
         self.failed_writes: dict[str, FailedWrites] = {}
         self.spark_points: dict[str, SparkPoints] = {}
         self.lags = SparkLags(row, registry, self._settings)
+        self.checkpoints = LostCheckpoints(row, script, registry, self._settings, secrets)
         # The names of the environment variables on which the script's queries may depend.
         self.variables = set(script.variables)
         # The queries on Spark's own engine whose checkpoints are on this machine only.
@@ -223,6 +225,7 @@ class Launcher:
     def waits(self) -> None:
         """Record that the script is about to wait for a query."""
         self._has_waited = True
+        self.checkpoints.deletions.waits()
 
     def _register(self, planned: PlannedQuery) -> None:
         script = replace(
@@ -340,7 +343,10 @@ class Launcher:
             location = own_checkpoint(session, writer) or default_checkpoint(
                 root, self._row.deployed_at, planned.record
             )
+            warning = self.checkpoints.check(frame, planned, location)
             require_no_skipping(session, writer, location)
+            if warning is not None:
+                self.checkpoints.allow(warning)
             native.option("checkpointLocation", location)
         if (iceberg := IcebergTable.of_sink(session, writer)) is not None:
             iceberg.use_new_file_names()
@@ -365,6 +371,8 @@ class Launcher:
                 started = native.toTable(
                     writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
                 )
+        if location is not None:
+            self.checkpoints.started(session, planned, location, started.id)
         interval_s = 0.0 if self._ignores_intervals else trigger_interval_s(session, writer.trigger)
         context = session.sparkContext
         query = SparkQuery(
@@ -384,6 +392,7 @@ class Launcher:
             arrow.ended()
             if points is not None:
                 points.close()
+            self.checkpoints.ended(session, name)
 
         query.run(self._on_batch, close)
         if points is not None:

@@ -23,6 +23,7 @@ from pipelines.metastore.registry import PipelineDefinition
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
+from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.runtime.clock import now_ms
@@ -149,7 +150,8 @@ class SparkPoints:
     def _take(self, reason: str, revision: int, last: OffsetEntry) -> None:
         self._read_compaction(kafka_offsets(last.offsets))
         at_ms = now_ms()
-        query_id = self._checkpoint.query_id()
+        if not (query_id := self._checkpoint.query_id()):
+            raise InvalidInput("its checkpoint was deleted while it ran")
         self._compaction.store(self._open_store(query_id))
         # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
         started_ms, self._first_start_ms = self._first_start_ms, None

@@ -25,7 +25,8 @@ STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest
 # The fields of a `Script` that a deploy of the same code may change.
 BACKFILL_FIELDS = ("time_columns", "idempotent", "destinations")
 _FRESH_FIELDS = ("fresh_at_ms", "old_checkpoints")
-# How the `state` of a query on Spark begins if the driver chooses the location.
+# How the `state` of a query on Spark begins if the script chooses the location, and if the driver does.
+OWN_CHECKPOINT = "Spark checkpoint "
 DEFAULT_CHECKPOINT = "Spark checkpoint under "
 # Sinks that write nothing outside the driver.
 HARMLESS_SINKS = ("console", "memory", "noop")
@@ -92,6 +93,7 @@ class QueryRecord:
     old_checkpoints: the hashes of the locations that may hold a checkpoint from before then.
     query_name: the script's name for it. Empty if it has none, for a later checkpoint location, and before 0.7.0.
     rewind_obstacle: why a query on Spark has no restore points. Empty if it has them.
+    starts_afresh: its deploy has seen the script delete its Spark checkpoint, or make it with `tempfile`.
     replay: the JSON of its `verdict`. Empty before 0.8.0, until a driver has started the query.
     """
 
@@ -124,6 +126,7 @@ class QueryRecord:
     old_checkpoints: tuple[str, ...] = ()
     query_name: str = ""
     rewind_obstacle: str = ""
+    starts_afresh: bool = False
     change_options: tuple[tuple[str, str], ...] = ()
     replay: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
@@ -284,6 +287,7 @@ class Script:
                 "plain_appends",
                 *_FRESH_FIELDS,
                 "rewind_obstacle",
+                "starts_afresh",
                 "replay",
                 "query_name",
             ):

@@ -356,6 +356,7 @@ class OnRollforward(OnSpark):
         finally:
             queries.stop_all()
             launcher.writes.close(_WAIT_S)
+            launcher.checkpoints.close(_WAIT_S)
 
     def run(self):
         with self._driver():

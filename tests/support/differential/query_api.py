@@ -178,6 +178,7 @@ def on_the_engine(run):
     finally:
         queries.stop_all()
         launcher.writes.close(WAIT_S)
+        launcher.checkpoints.close(WAIT_S)
         services.servers.close()
         registry.close()
 

@@ -147,6 +147,7 @@ class Rollforward(StockSpark):
     def _close_launcher(self):
         if self._launcher is not None:
             self._launcher.writes.close(_WAIT_S)
+            self._launcher.checkpoints.close(_WAIT_S)
 
     def close(self):
         super().close()

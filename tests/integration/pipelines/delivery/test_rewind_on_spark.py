@@ -188,7 +188,7 @@ def test_a_functions_source_shows_that_it_would_write_twice(job_of, tmp_path):
         assert (function is not overwrites) == bool(job.call(QUERY, function_objection, Calls(), ()))
 
 
-def test_a_point_is_refused_if_its_kafka_input_or_its_checkpoint_is_gone(job_of):
+def test_a_point_is_refused_if_its_kafka_input_is_gone_or_its_checkpoint_is_another_jobs(job_of):
     job = job_of("noop")
     admin = Admin(job.settings.kafka_config())
     job.send("1")
@@ -198,10 +198,8 @@ def test_a_point_is_refused_if_its_kafka_input_or_its_checkpoint_is_gone(job_of)
     assert job.restore().refusal(point) is None
 
     shutil.rmtree(job.checkpoint)
-    refused(job, point, "checkpoint was deleted or replaced")
-    job.run()
-    refused(job, point, "checkpoint was deleted or replaced")
-    assert point not in job.points.read_all(job.points.entries())
+    job.writer().trigger(availableNow=True).start().awaitTermination()
+    refused(job, point, "another job has replaced its checkpoint")
 
     admin.trim(job.name, 0, before=2)
     refused(job, point, "were deleted")

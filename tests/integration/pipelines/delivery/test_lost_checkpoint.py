@@ -1,0 +1,303 @@
+"""A query on Spark whose checkpoint is gone: when it may start, and how a rewind rebuilds the checkpoint."""
+
+import re
+import shutil
+import subprocess
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+from pyspark.errors import StreamingQueryException
+
+from pipelines.metastore.checkpoint_uses import Cause
+from pipelines.metastore.embedded import set_desired_state
+from pipelines.metastore.registry import RUNNING, STOPPED, BatchRow
+from pipelines.metastore.standing_warnings import LOST_CHECKPOINT, StandingWarnings
+from pipelines.script_runtime.queries.lost_checkpoints import LostCheckpoints
+from statestore import failpoints
+from statestore.errors import InvalidInput
+from statestore.runtime.clock import now_ms
+from tests.support.spark_rewinds import QUERY, SparkJob
+
+
+@pytest.fixture
+def job_of(settings, unique, session, tmp_path):
+    with ExitStack() as stack:
+
+        def make(sink, **changes):
+            chosen = settings.model_copy(update={"snapshot_interval_s": 0, **changes})
+            job = stack.enter_context(closing(SparkJob(chosen, unique, session.newSession(), tmp_path, sink)))
+            desire(job, RUNNING)
+            return job
+
+        yield make
+
+
+class Calls(list):
+    """A `foreachBatch` function that keeps the id and the numbers of each batch."""
+
+    def __call__(self, frame, batch_id):
+        self.append((batch_id, sorted(row.n for row in frame.collect())))
+
+
+def desire(job, *states, cause=Cause.COMMAND):
+    for state in states:
+        set_desired_state(job.name, state, job.settings, job.registry, cause=cause)
+
+
+def from_latest(job):
+    options = {"kafka.bootstrap.servers": job.settings.bootstrap_servers, "subscribe": job.name}
+    job.source = lambda: job.session.readStream.format("kafka").load(**options).selectExpr("string(value) AS id")
+
+
+def lose(job):
+    """Delete the checkpoint, as another process than the script's would."""
+    subprocess.run(["rm", "-r", job.checkpoint], check=True)
+
+
+def warnings(job):
+    return StandingWarnings(job.registry.engine).of(job.row)
+
+
+def refused_start(job, harm):
+    with pytest.raises(InvalidInput, match=f"checkpoint is gone, and a new start {harm}") as raised:
+        job.run()
+    assert not job.checkpoint.exists()
+    assert f"--start-fresh {QUERY}" in raised.value.hint
+    return raised.value.hint
+
+
+@pytest.mark.parametrize("sink", ["parquet", pytest.param("delta", marks=pytest.mark.full)])
+def test_a_vanished_checkpoint_stops_the_query_until_a_rewind_rebuilds_it(job_of, kill_at, sink):
+    job = job_of(sink)
+    job.send("1", "2")
+    job.run()
+    point, metadata = job.points.newest(), (job.checkpoint / "metadata").read_text()
+    job.send("3")
+    # As if the driver were killed before its next point.
+    with patch("pipelines.script_runtime.queries.spark_points.SparkPoints.close"):
+        job.run()
+    lose(job)
+    job.send("4")
+
+    hint = refused_start(job, "writes rows again that its sink holds")
+    assert re.search(rf"`rollforward rewind {job.name} --query {QUERY} --at \S+`", hint)
+    desire(job, STOPPED, RUNNING)
+    refused_start(job, "writes rows again")
+    assert [1, 2, 3] == job.numbers()
+
+    check = job.check(point)
+    assert 2 == check.offsets_again
+    assert any("is rebuilt" in note for note in check.notes)
+    rename, _, moved, undone = failpoints.SPARK_REWIND_POINTS
+    for step, passes in [(rename, 0), *[(rename, 1)] * 4, (moved, 0), (undone, 0)]:
+        kill_at(step, lambda: job.rewind(point), passes)
+    assert 1 == len({job.rewind(point).as_batch for _ in range(2)})
+    job.run()
+
+    assert [1, 2, 3, 4] == job.numbers()
+    assert metadata.replace(" ", "") == (job.checkpoint / "metadata").read_text().replace(" ", "")
+    assert [] == warnings(job)
+
+
+@pytest.mark.full
+def test_after_a_persons_stop_it_starts_anew_with_a_warning_and_the_old_points_undo_that(job_of, kill_at):
+    job = job_of("delta")
+    job.send("1")
+    job.run()
+    before = now_ms()
+    desire(job, STOPPED)
+    lose(job)
+    job.replace()
+    desire(job, RUNNING)
+    job.send("2")
+    kill_at(*failpoints.LOST_CHECKPOINT_POINTS, job.run)
+    job.run()
+    assert [1, 1, 2] == job.numbers()
+    (warning,) = warnings(job)
+    assert (QUERY, LOST_CHECKPOINT) == (warning.query, warning.kind)
+    assert "writes rows again" in warning.text
+
+    point = job.points.newest(at_ms=before)
+    assert point == job.points.newest(before_revision=2)
+    job.check(point)
+    job.rewind(point)
+    assert point == job.points.newest()
+    job.run()
+    assert [1, 2] == job.numbers()
+
+    # That stop has excused one start only.
+    lose(job)
+    refused_start(job, "writes rows again")
+    job.rewind(job.points.newest(), "second")
+    job.send("3")
+    job.run()
+    assert [1, 2, 3] == job.numbers()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("log_version", [1, 2])
+def test_a_function_gets_the_skipped_records_under_new_batch_ids(job_of, log_version):
+    calls = Calls()
+    job = job_of(lambda frame, batch_id: calls(frame, batch_id))
+    job.session.conf.set("spark.sql.streaming.offsetLog.formatVersion", log_version)
+    from_latest(job)
+    job.run()
+    job.send("1")
+    job.run()
+    desire(job, STOPPED)
+    lose(job)
+    job.send("2")
+    desire(job, RUNNING, cause=Cause.RECOVERY)
+    refused_start(job, "skips the records")
+
+    point = job.points.newest()
+    job.check(point)
+    job.rewind(point)
+    job.run()
+    # The checkpoint is lost again, and the replay has left no point.
+    lose(job)
+    job.rewind(point, "second")
+    job.run()
+
+    assert [[], [1], [2], [2]] == [numbers for _, numbers in calls]
+    assert sorted({batch for batch, _ in calls}) == [batch for batch, _ in calls]
+
+
+@pytest.mark.full
+def test_a_checkpoint_that_vanishes_under_the_query_is_not_excused_by_a_stop(job_of):
+    job = job_of("parquet")
+    job.send("1")
+    with job.running() as query:
+        query.processAllAvailable()
+        lose(job)
+        desire(job, STOPPED)
+    desire(job, RUNNING)
+    refused_start(job, "writes rows again")
+
+
+@pytest.mark.full
+def test_a_start_that_does_no_harm_goes_on(job_of):
+    job = job_of("parquet")
+    job.send("1")
+    job.run()
+    lose(job)
+    subprocess.run(["rm", "-r", job.output], check=True)
+    job.run()
+    assert [1] == job.numbers()
+
+    job.sink = "noop"
+    from_latest(job)
+    lose(job)
+    job.run()
+
+    job.sink = lambda *_: None
+    job.checkpoint = job.checkpoint.with_name("another")
+    job.run()
+    assert [] == warnings(job)
+
+
+@pytest.mark.full
+def test_a_checkpoint_that_the_script_deletes_is_not_lost(job_of, tmp_path):
+    calls = Calls()
+    job = job_of(lambda frame, batch_id: calls(frame, batch_id))
+    script = {"rmtree": shutil.rmtree}
+    exec(compile("def clean(path): rmtree(path)", str(tmp_path / "job.py"), "exec"), script)
+
+    def run():
+        job.writer().trigger(availableNow=True).start().awaitTermination()
+
+    job.send("1")
+    job.run()
+    # Before its first wait by any means, and later with Python's.
+    with job.driver() as launcher:
+        lose(job)
+        run()
+        launcher.waits()
+        script["clean"](job.checkpoint)
+        run()
+    # At its end.
+    with job.driver():
+        run()
+        lose(job)
+    job.run()
+    assert [(0, [1])] * 4 == calls
+    assert [] == warnings(job)
+
+    with job.driver() as launcher:
+        run()
+        launcher.waits()
+        lose(job)
+        with pytest.raises(InvalidInput, match="checkpoint is gone"):
+            run()
+
+    job.replace(starts_afresh=True)
+    job.run()
+    lose(job)
+    with pytest.raises(InvalidInput, match="the script keeps no checkpoint"):
+        job.check(job.points.newest())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_points", [True, False])
+def test_a_query_that_only_an_earlier_release_has_run_is_protected(job_of, has_points):
+    job = job_of(lambda *_: None, **({} if has_points else {"snapshot_url": "off"}))
+    job.send("1")
+    with patch.object(LostCheckpoints, "started"):
+        job.run()
+        if not has_points:
+            counts = dict.fromkeys(("dead_letters", "changed_keys", "lag", "state_keys", "state_bytes"), 0)
+            times = {"seconds": 1, "commit_seconds": 0, "finished_at": now_ms() / 1000}
+            report = BatchRow(pipeline=job.name, query=QUERY, batch=0, records=1, offsets={}, **counts, **times)
+            job.registry.add_batch(report)
+        kept, job.checkpoint = job.checkpoint, job.checkpoint.with_name("another")
+        job.run()
+        job.checkpoint = kept
+        job.send("2")
+        job.run()
+    assert "" == job.row.checkpoints[QUERY].location
+    lose(job)
+    assert has_points == ("rollforward rewind" in refused_start(job, "writes rows again"))
+
+
+@pytest.mark.full
+def test_a_local_checkpoint_is_not_rebuilt_on_another_machine_or_in_another_place(job_of):
+    job = job_of("parquet")
+    job.send("1")
+    job.run()
+    point = job.points.newest()
+    lose(job)
+    moved = {**point.position, "locations": {**point.position["locations"], "checkpoint": "file:/elsewhere"}}
+    with pytest.raises(InvalidInput, match="had another location"):
+        job.check(replace(point, position=moved))
+    job.registry.driver_started(job.name, pid=1, process_started=1.0, host="another-machine")
+    with pytest.raises(InvalidInput, match="may be on another-machine"):
+        job.check(point)
+
+
+@pytest.mark.full
+def test_a_delta_source_is_read_from_the_point_unless_a_change_would_stop_the_query(job_of, tmp_path):
+    job, table = job_of("parquet"), str(tmp_path / "source")
+    job.source = lambda: job.session.readStream.format("delta").load(table)
+
+    def append(value):
+        job.session.sql(f"SELECT {value} AS id").write.format("delta").save(table, mode="append")
+
+    append(1)
+    job.run()
+    point = job.points.newest()
+    append(2)
+    job.run()
+    lose(job)
+    job.check(point)
+    job.rewind(point)
+    job.run()
+    assert [1, 2] == job.numbers()
+
+    job.session.sql(f"DELETE FROM delta.`{table}` WHERE id = 1")
+    with pytest.raises(StreamingQueryException):
+        job.run()
+    lose(job)
+    with pytest.raises(InvalidInput, match="changed or deleted rows"):
+        job.check(point)
