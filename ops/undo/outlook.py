@@ -10,6 +10,7 @@ from ops.actions.rewind_readers import spark_readers
 from ops.actions.rewind_sinks import plain_sink_plan
 from ops.actions.rewind_sql_sinks import sql_copies
 from ops.undo.differences import cut_back_tables, keeps_rows, of_joiners
+from pipelines.admin.on_spark.points import KEEPS_NO_CHECKPOINT
 from pipelines.admin.rewind import topic_readers, why_not_rewritable
 from pipelines.config.settings import Settings
 from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
@@ -96,6 +97,8 @@ def _of_script(
     name, verdict = record.name, record.verdict
     if record.rewind_obstacle or verdict is None:
         return Outlook(obstacle=record.rewind_obstacle or "its plan could not be analysed")
+    if record.starts_afresh:
+        return Outlook(obstacle=KEEPS_NO_CHECKPOINT)
     if not verdict.can_remove_rows:
         stages, unsafe = [each for each in found.stages if each.query == name], found.unsafe_functions.get(name)
         sink = plain_sink_plan(found.script, record, stages, is_safe=not unsafe)

@@ -34,18 +34,20 @@ class CheckpointUse:
 
     location: a hash of its URL, which may hold a secret.
     query_id: the id that Spark has stored in it, which a driver first saw at the Unix time `since`.
+    code: for a disposable one instead, the fingerprint of the script that has disposed of it.
     """
 
     state: str = IN_USE
     location: str = ""
     query_id: str = ""
     since: float = 0.0
+    code: str = ""
 
 
 Uses = Mapping[str, CheckpointUse]
 
 
-def uses_of(script: Mapping[str, Any] | None, desired: Mapping[str, Any]) -> dict[str, CheckpointUse]:
+def uses_of(script: Mapping[str, Any] | None, desired: Mapping[str, Any]) -> Uses:
     """An entry for each query on Spark, from a pipeline's stored script and desired state."""
     stored = desired.get(CHECKPOINTS, {})
     names = (query["name"] for query in (script or {}).get("queries", ()) if not query.get("stages"))

@@ -17,6 +17,7 @@ from statestore.objects.open import open_objects
 from statestore.snapshots.points import PointStore, point_stores
 
 READ_AGAIN_HINT = "to read its input again, choose a starting position, and deploy with `--replace --start-fresh QUERY`"
+KEEPS_NO_CHECKPOINT = "the script keeps no checkpoint"
 TopicOffsets = dict[str, dict[int, int]]
 
 

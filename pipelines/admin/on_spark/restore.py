@@ -12,6 +12,7 @@ from typing import Any
 
 from pipelines.admin.on_spark.history import PointHistory
 from pipelines.admin.on_spark.points import (
+    KEEPS_NO_CHECKPOINT,
     READ_AGAIN_HINT,
     SparkPosition,
     TopicOffsets,
@@ -68,6 +69,7 @@ class SparkRestore:
         """Why the query cannot return to this point, as far as that shows without Spark."""
         position = SparkPosition.from_json(point.position)
         try:
+            self._require_kept_checkpoint()
             self._require_same_sources(position)
             if self._record.topic:
                 hint = "drop the downstream queries and deploy them again afterwards"
@@ -146,18 +148,24 @@ class SparkRestore:
         """Raise `InvalidInput` unless the query would continue from a checkpoint that this machine rebuilds."""
         from pipelines.delivery.local_paths import is_shared
 
-        name, message = self._record.name, "query cannot be rewound to this point"
-        if self._record.starts_afresh or self._now.checkpoints.get(name, CheckpointUse()).state == DISPOSABLE:
-            raise InvalidInput(message, query=name, reason="the script keeps no checkpoint", hint=READ_AGAIN_HINT)
         driver = self._registry.driver(self._row.name)
         is_local = not is_shared(position.locations.checkpoint, self._settings)
         if is_local and driver is not None and driver.host != socket.gethostname():
             raise InvalidInput(
-                message,
-                query=name,
+                "query cannot be rewound to this point",
+                query=self._record.name,
                 reason=f"its checkpoint is not here, and may be on {driver.host}, where it last ran",
                 hint=f"rewind it there; if that machine is gone, first run `rollforward recover {self._row.name}` here",
             )
+
+    def _require_kept_checkpoint(self) -> None:
+        """Raise `InvalidInput` if the replay would begin by deleting the checkpoint that the rewind has prepared."""
+        assert self._row.script is not None
+        name = self._record.name
+        disposable = CheckpointUse(DISPOSABLE, code=self._row.script["code"])
+        if self._record.starts_afresh or self._now.checkpoints.get(name) == disposable:
+            hint = "deploy code that keeps it, and then rewind"
+            raise InvalidInput("query cannot be rewound", query=name, reason=KEEPS_NO_CHECKPOINT, hint=hint)
 
     def _require_same_sources(self, position: SparkPosition) -> None:
         if lost := _inputs(position.sources) - _inputs(self._record.sources):

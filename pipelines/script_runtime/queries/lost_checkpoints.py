@@ -60,6 +60,7 @@ class LostCheckpoints:
         self._settings = settings
         self._secrets = secrets
         self._uses = dict(row.checkpoints)
+        self._disposable = CheckpointUse(DISPOSABLE, code=script.code)
         self._records = {record.name: record for record in script.queries if record.engine == SPARK}
         self.deletions = OwnDeletions(each.current[1].removeprefix(OWN_CHECKPOINT) for each in self._records.values())
         # The URL of each started query's checkpoint, unless it is exempt.
@@ -107,7 +108,7 @@ class LostCheckpoints:
         name, url = planned.record.name, Folder(session, location).url()
         self._urls.pop(name, None)
         if self._is_disposable[name]:
-            self._report(name, CheckpointUse(DISPOSABLE))
+            self._report(name, self._disposable)
         elif not _has_harmless_sink(planned):
             before = self._use(name)
             since = before.since if before.query_id == query_id else time.time()
@@ -128,7 +129,7 @@ class LostCheckpoints:
         """Once the script has ended: wait until the metastore has what this run has found."""
         for query, url in list(self._urls.items()):
             if self.deletions.has_cleaned_up(url):
-                self._report(query, CheckpointUse(DISPOSABLE))
+                self._report(query, self._disposable)
         self._reports.close(timeout_s)
 
     def _use(self, query: str) -> CheckpointUse:

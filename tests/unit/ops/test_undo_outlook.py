@@ -46,6 +46,7 @@ def outlook(*queries, others=(), idempotent=(), unsafe=None, **settings):
         (query(joins=(JoinedTable("file:///rates", True),)), "removes the rows, with limits", "file:///rates has"),
         (query(joins=(JoinedTable(LAKE, True),)), "needs --allow-differences", "joins this one's sink"),
         (query(rewind_obstacle="it keeps state"), "not possible", "because it keeps state"),
+        (query(starts_afresh=True), "not possible", "because the script keeps no checkpoint"),
         (function(), "needs --allow-repeats", ""),
         (query("q", Cause.CLOCK, removes=False, sink="kafka events"), "needs --allow-repeats", ""),
     ],
