@@ -3,8 +3,10 @@
 import json
 from contextlib import closing
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
+from rollforward import Client
 from typer.testing import CliRunner
 
 from ops.actions import backfill
@@ -154,6 +156,13 @@ def test_naming_a_reader_selects_no_more_queries_and_is_checked_over_http(world)
     request = BackfillIn(kind="backfill", start="2013-01-01T00:00", end="2013-01-02T00:00", allow_differences=["x"])
     with pytest.raises(InvalidInput, match="no such query"):
         request.check(world.registry, world.registry.pipeline("up"))
+
+
+def test_the_client_sends_the_names_only_if_there_are_any(monkeypatch):
+    monkeypatch.setattr(Client, "begin", lambda _self, _pipeline, request, **_: json.loads(json.dumps(request)))
+    client, period = Client(token="unused"), [datetime(2013, 1, day, tzinfo=UTC) for day in (1, 2)]
+    assert "allow_differences" not in client.backfill("up", *period)
+    assert ["a.b"] == BackfillIn(**client.backfill("up", *period, allow_differences=("a.b",))).allow_differences
 
 
 def test_a_sql_table_is_compared_first_if_its_sink_has_a_reader(world, driver):
