@@ -23,6 +23,8 @@ from pipelines.spark.frames import plain_writer
 from statestore.errors import InvalidInput
 
 _OWNER = f"{WORK}/destination"
+# A stream from `sink/*` lists our folder too, except for the names below it that begin with an underscore.
+_HIDDEN = f"{STAGED}/_hidden"
 _FILLER = "rollforward_filler"
 _NOT_FOR_FILES = ("path", "checkpointlocation", "queryname", "retention")
 
@@ -56,7 +58,7 @@ class FileSink:
 
     @contextmanager
     def as_stored(self, rows: DataFrame) -> Iterator[DataFrame]:
-        work = f"{STAGED}/{uuid.uuid4().hex}"
+        work = f"{_HIDDEN}/{uuid.uuid4().hex}"
         present = {name.lower() for name in rows.columns}
         # Files need every partition column, and one column besides.
         absent = (name for name in (*self._append.partition_by, _FILLER) if name.lower() not in present)
@@ -67,7 +69,7 @@ class FileSink:
             self._folder.delete(work)
 
     def replace(self, wanted: DataFrame, part: Slice) -> Counter[str]:
-        folder, work, schema = self._folder, f"{STAGED}/{uuid.uuid4().hex}", wanted.schema
+        folder, work, schema = self._folder, f"{_HIDDEN}/{uuid.uuid4().hex}", wanted.schema
         self._log.finish(part.fence)
         try:
             # The comparison is of the rows as the format stores them.

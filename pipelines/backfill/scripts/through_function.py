@@ -64,7 +64,7 @@ class FunctionBackfill:
             # Also if the backfill is cancelled while it finishes its calls.
             if self._function.unsafe:
                 self._around.on_unsafe(self._function.unsafe)
-        return SentCounts(self._live.stages[0].tasks, **{"slices": 0, **counts})
+        return SentCounts(self._live.stages[0].tasks, warnings=(), **{"slices": 0, **counts})
 
     def _require_no_objection(self) -> None:
         planned = self._query.planned
