@@ -10,6 +10,7 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from pipelines.admin.destinations import missing_destinations, taken_destination
 from pipelines.config import names
@@ -192,7 +193,7 @@ class ScriptClone:
             outputs=(),
             locations=(),
             in_use=(),
-            backfill={**query.backfill, **_NO_DESTINATION} if query.backfill.get("destination") else query.backfill,
+            backfill=_without_destination(query.backfill),
         )
 
     def _stage(self, stage: Stage) -> Stage:
@@ -265,3 +266,10 @@ def _path(destination: str, directory: str) -> str:
 
 def _table(destination: str) -> str:
     return re.sub(r"^(spark_catalog\.)?((default|public)\.)?", "", re.sub(r'[`"]', "", destination).lower())
+
+
+def _without_destination(backfill: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The fields of a stored `BackfillPlan` for a clone."""
+    if "if_allowed" in backfill:
+        return {**backfill, "if_allowed": _without_destination(backfill["if_allowed"])}
+    return {**backfill, **_NO_DESTINATION} if backfill.get("destination") else backfill

@@ -80,6 +80,7 @@ class BackfillPlan:
     key: the columns by which the query's function is declared to upsert.
     sends_groups: the function gets an aggregate's groups.
     query_name: the script's name for the query. It is stored with the query, and not with this plan.
+    if_allowed: for a script's query whose `method` is `NONE`, its plan if `--allow-differences` names it.
     """
 
     name: str
@@ -97,6 +98,7 @@ class BackfillPlan:
     key: Sequence[str] = field(default=(), hash=False)
     sends_groups: bool = False
     query_name: str = field(default="", compare=False)
+    if_allowed: BackfillPlan | None = field(default=None, compare=False, repr=False)
 
     @property
     def is_in_place(self) -> bool:
@@ -211,7 +213,19 @@ def _script_plan(record: Mapping[str, Any]) -> BackfillPlan:
     if not record.get("backfill"):
         reason = "query is from an earlier release, and must be deployed again before it can be backfilled"
         return BackfillPlan(record["name"], NONE, reason=reason, hint="deploy the script again with --replace")
-    plan = BackfillPlan(record["name"], **dict(record["backfill"]), query_name=record.get("query_name", ""))
+    fields = dict(record["backfill"])
+    if_allowed = fields.pop("if_allowed", None)
+    plan = _stored_plan(record, fields)
+    if if_allowed is not None:
+        return replace(plan, if_allowed=_stored_plan(record, if_allowed))
+    if plan.method == NONE:
+        hint = "deploy the script again; its release did not check whether --allow-differences permits a backfill"
+        return replace(plan, if_allowed=replace(plan, hint=hint))
+    return plan
+
+
+def _stored_plan(record: Mapping[str, Any], fields: Mapping[str, Any]) -> BackfillPlan:
+    plan = BackfillPlan(record["name"], **fields, query_name=record.get("query_name", ""))
     return replace(plan, reads=BackfillReads(dict.fromkeys(record["topics"], 0 if plan.by_timestamps else None)))
 
 
@@ -221,7 +235,10 @@ def allowing_differences(
     """The plans of a pipeline's queries, given the values of `--allow-differences`."""
     known = {name: plan.query_name for name, plan in plans.items()}
     own = {find_query(each.removeprefix(f"{pipeline}."), known) for each in allowed}
-    return {name: replace(plan, needs_current_tables=False) if name in own else plan for name, plan in plans.items()}
+    return {
+        name: replace(plan.if_allowed or plan, needs_current_tables=False) if name in own else plan
+        for name, plan in plans.items()
+    }
 
 
 def chosen_backfills(

@@ -25,9 +25,9 @@ from pipelines.plan.backfills import DESTINATION, FUNCTION, KEYS, NONE, RANGE, B
 from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.flow_periods import NoBackfill
 from pipelines.plan.query_lookup import find_query
-from pipelines.plan.replay import ReplayVerdict
+from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.scripts.compiler.catalyst import compile_query, jvm
-from pipelines.scripts.compiler.catalyst.volatility import Volatility
+from pipelines.scripts.compiler.catalyst.volatility import Volatility, is_volatile
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.compiler.task_counts import planned_tasks
@@ -54,6 +54,7 @@ class Analysis:
     trace: where the time comes from, if that is known. `traced` describes the values of the traced expression.
     groups: for an aggregate's function, the positions of the columns that identify a group.
     key: the positions of the columns by which the function is declared to upsert.
+    causes: why the backfill can give other rows than the live query gave.
     """
 
     plan: BackfillPlan
@@ -66,6 +67,7 @@ class Analysis:
     traced: TimeColumn | None = None
     groups: tuple[int, ...] | None = None
     key: tuple[int, ...] = ()
+    causes: tuple[Cause, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -145,31 +147,47 @@ class ScriptQuery:
 def with_backfill(query: ScriptQuery, secrets: Secrets) -> PlannedQuery:
     """The planned query, with its backfill plan in its record."""
     try:
-        found = analysed(query, query.script.time_columns)
-        plan = replace(_with_destination(query, found), needs_current_tables=found.reads_tables)
+        found = analysed(query, query.script.time_columns, allows_differences=True)
+        if_allowed = replace(_with_destination(query, found), needs_current_tables=found.reads_tables)
+        plan = _rejection(found.causes, if_allowed) if found.causes else if_allowed
     except Exception as error:
         # A query must not be kept from running by the analysis of something that it may never need.
         log.warning("could not plan backfills", query=query.name, error=secrets.masked(repr(error))[:500])
-        plan = BackfillPlan(query.name, NONE, reason="the query's plan could not be analysed", hint=_ANEW)
-    fields = {
-        name: value for name, value in asdict(plan).items() if name in _STORED or (name in _STORED_IF_SET and value)
-    }
-    fields |= {name: secrets.masked(fields[name]) for name in ("reason", "time_column")}
+        plan = if_allowed = BackfillPlan(query.name, NONE, reason="the query's plan could not be analysed", hint=_ANEW)
+    fields = _stored_fields(plan, secrets)
+    if plan.method == NONE:
+        fields["if_allowed"] = _stored_fields(if_allowed, secrets)
     return replace(query.planned, record=replace(query.planned.record, backfill=fields))
 
 
-def analysed(query: ScriptQuery, time_columns: Sequence[str]) -> Analysis:
-    """Decide how the query can be backfilled, given the values of `--time-column`."""
+def _stored_fields(plan: BackfillPlan, secrets: Secrets) -> dict[str, Any]:
+    fields = {
+        name: value for name, value in asdict(plan).items() if name in _STORED or (name in _STORED_IF_SET and value)
+    }
+    return fields | {name: secrets.masked(fields[name]) for name in ("reason", "time_column")}
+
+
+def analysed(query: ScriptQuery, time_columns: Sequence[str], *, allows_differences: bool = False) -> Analysis:
+    """Decide how the query can be backfilled, given the values of `--time-column`, and whether it may give other rows."""
     try:
         compiled = query.planned.compiled or query.with_rows(uses_arrow=False)
-        if causes := query.verdict.against_backfills:
-            raise NoBackfill(causes[0].text)
+        if Cause.INITIAL_STATE in (causes := query.verdict.against_backfills):
+            # A backfill would run the processor without it.
+            raise NoBackfill(Cause.INITIAL_STATE.text)
         if len({name.lower() for name in query.frame.columns}) < len(query.frame.columns):
             raise NoBackfill("the result has two columns of one name")
         with jvm.active(query.frame.sparkSession):
-            return _analysed(query, compiled, *query.time_names(time_columns))
+            found = replace(_analysed(query, compiled, *query.time_names(time_columns)), causes=causes)
     except NoBackfill as error:
         return Analysis(BackfillPlan(query.name, NONE, reason=error.message, hint=error.hint or _ANEW))
+    return found if allows_differences or not causes else Analysis(_rejection(causes, found.plan))
+
+
+def _rejection(causes: Sequence[Cause], if_allowed: BackfillPlan) -> BackfillPlan:
+    """The plan of a query that needs `--allow-differences`."""
+    into = "" if if_allowed.is_schedulable else " and --into DESTINATION"
+    hint = f"to accept other rows than the live query gave, add --allow-differences {if_allowed.name}{into}"
+    return BackfillPlan(if_allowed.name, NONE, reason=", and ".join(each.text for each in causes), hint=hint)
 
 
 def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: list[str]) -> Analysis:
@@ -184,6 +202,10 @@ def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: lis
             keyed = keyed_of(
                 analysed_plan, compiled.nodes[-1], sink_columns(query.frame, compiled), [own] if own else shared
             )
+            if any(is_volatile(time) for _, time in keyed.trace.computed):
+                raise NotInPlace(
+                    "the query groups by the time of the run, so all records would fall into today's groups"
+                )
             notes += ["a surplus key of a closed window stays, since its record does not show its time"] * (
                 not keyed.shown
             )
@@ -240,6 +262,8 @@ def _through_function(
 
     key = _key_positions(query, found)
     groups = group_columns(sink, key) if sink.stateful_upstream() else None
+    if not found.volatile.isdisjoint(groups or ()):
+        raise NotInPlace("a grouping column differs from run to run, so the records would fall into other groups")
     if key and groups is None and with_origins(query.frame) is None:
         raise NotInPlace(
             "a step such as mapInPandas hides which record gave a row, so a key's last row is not known; "
@@ -308,6 +332,12 @@ def _topics_read(compiled: CompiledQuery) -> int:
     return sum(map(len, sources.values()))
 
 
+def _most_permissive(record: QueryRecord) -> Mapping[str, Any]:
+    """The fields of the query's stored plan, or of the one with `--allow-differences` if it needs that."""
+    plan: Mapping[str, Any] = record.backfill.get("if_allowed", record.backfill)
+    return plan
+
+
 def _why_unused(plan: Mapping[str, Any]) -> str:
     return f"its time column is {plan['time_column']}" if plan["time_column"] else plan["reason"]
 
@@ -324,8 +354,8 @@ def require_used(time_columns: Sequence[str], planned: Sequence[PlannedQuery]) -
         meant = [each.record for each in planned if not is_own or each.record.name == find_query(query, names)]
         if not meant:
             notices.append(f"--time-column names the query {query[:100]}, which the script has not started yet")
-        elif not any(each.backfill["time_column"] == (column if is_own else query) for each in meant):
-            reasons = "; ".join(f"{each.name}: {_why_unused(each.backfill)}" for each in meant)
+        elif not any(_most_permissive(each)["time_column"] == (column if is_own else query) for each in meant):
+            reasons = "; ".join(f"{each.name}: {_why_unused(_most_permissive(each))}" for each in meant)
             hint = "name a timestamp, date, window, epoch number or ISO 8601 string of the result"
             raise InvalidInput("no query can use the time column", column=given[:100], reasons=reasons, hint=hint)
     return notices

@@ -71,14 +71,16 @@ def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, 
     options, named = request.options, request.options.time_column
     if options.destination:
         query = replace(query, script=replace(query.script, idempotent=()))
-    found = analysed(query, [f"{query.name}={named}"] if named else around.time_columns)
+    is_allowed = f"{query.pipeline}.{query.name}" in options.allow_differences
+    time_columns = [f"{query.name}={named}"] if named else around.time_columns
+    found = analysed(query, time_columns, allows_differences=is_allowed)
     replace(found.plan, needs_time_column=False).require(options)
     if (found.time is None and found.plan.method != FUNCTION) or named not in ("", found.plan.time_column):
         hint = "name a timestamp, date, window, epoch number or ISO 8601 string of the result with --time-column"
         raise InvalidInput(
             "the result has no such time column" if named else "the result's time column is not known", hint=hint
         )
-    if found.reads_tables and not options.current_tables:
+    if found.reads_tables and not (options.current_tables or is_allowed):
         hint = "add --current-tables to join with its rows of today"
         raise InvalidInput("the query joins a static table, whose earlier rows are not known", hint=hint)
     if not options.destination:
@@ -94,7 +96,16 @@ def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, 
             counts = yield from _Backfill(
                 query, around, request, live, found, found.time, times, database, downstream
             ).run()
-    return replace(counts, warnings=(*counts.warnings, *downstream.warnings(counts)))
+    own = _differences(query.name, found) if is_allowed else []
+    return replace(counts, warnings=(*counts.warnings, *own, *downstream.warnings(counts)))
+
+
+def _differences(query: str, found: Analysis) -> list[str]:
+    """A warning for each reason why the recomputed rows can differ from those that the live query gave."""
+    reasons = [each.text for each in found.causes] + ["it joins today's rows of a static table"] * found.reads_tables
+    return [
+        f"The backfill of {query} can lack rows that the live query gave, or give others: {each}." for each in reasons
+    ]
 
 
 class _Backfill:

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 
 from pipelines.backfill.scripts.lineage import identities, over_input, references, window_of
 from pipelines.operators.buffers import RestoreBuffers
-from pipelines.operators.deduplicate import Deduplicate
+from pipelines.operators.deduplicate import Deduplicate, DeduplicateWithinWatermark
 from pipelines.operators.joins.watermarked import FindTimelyPairs
+from pipelines.operators.limit import Limit
 from pipelines.operators.processor.operator import Process
 from pipelines.operators.sessions import RestoreSessions
 from pipelines.plan.periods import HOUR_MS
@@ -184,6 +185,10 @@ def _require_stable(node: Node) -> None:
         raise NotInPlace("a late record can move a session window out of the range")
     if isinstance(node.steps[0], Process):
         raise NotInPlace("the results of a stateful processor depend on the batches in which records arrive")
+    if isinstance(node.steps[0], DeduplicateWithinWatermark):
+        raise NotInPlace("the keys that dropDuplicatesWithinWatermark holds cannot be corrected")
+    if isinstance(node.steps[0], Limit) and node.state:
+        raise NotInPlace("the rows that the query's limit has counted cannot be corrected")
 
 
 def _slack_ms(time: Expression, otherwise: int | None = None) -> int | None:

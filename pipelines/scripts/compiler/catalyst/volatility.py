@@ -15,6 +15,11 @@ _ARRANGING = {"Sort", "RepartitionByExpression", "RebalancePartitions", "Collect
 _COMPARING = {"Distinct", "Except", "Intersect"}
 
 
+def is_volatile(expression: Expression) -> bool:
+    """Whether the expression itself uses the current time or random values."""
+    return jvm.contains(expression, "CURRENT_LIKE") or not expression.deterministic()
+
+
 class Volatility:
     """Where a plan's result differs from run to run. Without `of_static_sides`, those count as stable.
 
@@ -42,8 +47,7 @@ class Volatility:
             return set()
 
         def varies(each: Expression) -> bool:
-            is_volatile = jvm.contains(each, "CURRENT_LIKE") or not each.deterministic()
-            return is_volatile or not below.isdisjoint(map(jvm.identity, jvm.items(each.references())))
+            return is_volatile(each) or not below.isdisjoint(map(jvm.identity, jvm.items(each.references())))
 
         computed, deciding = [], []
         if kind == "Project":
