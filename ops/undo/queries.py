@@ -102,11 +102,14 @@ class RewindableQuery:
         if self.row.script is None:
             plan = sql_plan_of(self.stages[-1].stage)
             assert plan is not None
-            return [cause.text for cause in sql_verdict(plan).against_rewinds], []
-        verdict, reasons = judged(script, self.record, point.at_ms)
-        restore = self.restore(removes_rows=False)
-        if Cause.RATE_LIMIT in verdict.causes and isinstance(restore, QueryRestore) and restore.is_cut_unevenly(point):
-            reasons.append(Cause.RATE_LIMIT.text)
+            verdict = sql_verdict(plan)
+            reasons = [cause.text for cause in verdict.against_rewinds]
+        else:
+            verdict, reasons = judged(script, self.record, point.at_ms)
+        if isinstance(restore := self.restore(removes_rows=False), QueryRestore):
+            if Cause.RATE_LIMIT in verdict.causes and restore.is_cut_unevenly(point):
+                reasons.append(Cause.RATE_LIMIT.text)
+            reasons += [f"compaction may have deleted records of {each}" for each in restore.incomplete_streams(point)]
         return reasons, join_notes(verdict)
 
     def check_replay(self, point: RestorePoint, sink: SinkPlan, script: ScriptProcess) -> QueryPlan:

@@ -110,6 +110,11 @@ class QueryRestore:
         self._inputs.require_records(offsets, point.batch, removes_rows=self._removes_rows, at_ms=point.at_ms)
         self._inputs.require_table_changes(offsets, point.batch, point.at_ms, reads=reads)
 
+    def incomplete_streams(self, point: RestorePoint) -> list[str]:
+        """The topics of which the query's state would lack records after the replay, because of compaction."""
+        has_state = any(not each.stage.stateless for each in self._stages)
+        return self._inputs.incomplete_streams(point.stages[0].offsets, point.at_ms) if has_state else []
+
     def is_cut_unevenly(self, point: RestorePoint) -> bool:
         """Whether the rate limit of a script's query would end a trigger of the replay where the first pass had none."""
         stage, points = self._first.stage, point_store(self._first, self._settings)

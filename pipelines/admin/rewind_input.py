@@ -85,6 +85,11 @@ class TopicInput:
                 self._start.explained(f"raise the topic's retention.ms, or {_LATER}"),
             )
 
+    def may_be_compacted(self, offsets: Mapping[int, int], at_ms: int) -> bool:
+        """Whether compaction may delete records from these offsets on before the replay, or may have done so."""
+        compaction = self.compaction_since(at_ms)
+        return compaction is not None and not _has_all_from(self._uncompacted(compaction.lag_ms), offsets)
+
     def latest_start_ms(self, offsets: Mapping[int, int], at_ms: int) -> int | None:
         """The latest start of the replay for which `require` accepts a removal of rows; None if any would do."""
         compaction = self.compaction_since(at_ms)
@@ -112,11 +117,14 @@ class TopicInput:
             state = f"has been compacted since then, with a min.compaction.lag.ms of {lag_ms}"
             hint = "a new setting does not bring deleted records back; choose a time after that change"
         self._require_from(
-            self._first_safe(lag_ms, self._start.at_ms) if lag_ms else self._ends,
+            self._uncompacted(lag_ms),
             offsets,
             f"source topic {state}, so the query may not be able to compute the removed rows again",
             self._start.explained(hint) if lag_ms else hint,
         )
+
+    def _uncompacted(self, lag_ms: int) -> dict[int, int]:
+        return self._first_safe(lag_ms, self._start.at_ms) if lag_ms else self._ends
 
     def _require_from(self, firsts: Mapping[int, int], offsets: Mapping[int, int], message: str, hint: str) -> None:
         for partition, first in firsts.items():

@@ -80,6 +80,16 @@ class QueryInputs:
         tables = () if self._plan is None else self._plan.tables
         return [each.name for each in self._topics.values() if each.name not in tables and each.compaction_since(at_ms)]
 
+    def incomplete_streams(self, offsets: Offsets, at_ms: int) -> list[str]:
+        """The `compacted_streams` whose records after these offsets are not protected by a compaction lag."""
+        streams = self.compacted_streams(at_ms)
+        inputs = ((self._topics[number], ranges) for number, ranges in self._by_input(offsets).items())
+        return [
+            topic.name
+            for topic, ranges in inputs
+            if topic.name in streams and topic.may_be_compacted({r.partition: r.start for r in ranges}, at_ms)
+        ]
+
     def latest_starts_ms(self, offsets: Offsets, at_ms: int) -> Iterator[int | None]:
         """For each topic, by when the replay of removed rows has to start."""
         for number, ranges in self._by_input(offsets).items():

@@ -24,6 +24,7 @@ from statestore.errors import InvalidInput
 from tests.support.ops.dagster_world import instance
 from tests.support.rewinding import killed_at
 from tests.support.scripts import ScriptWorld
+from tests.support.topic_settings import configure
 
 __all__ = ["instance"]
 SQL = """
@@ -84,6 +85,10 @@ def test_a_query_that_selects_by_the_clock_is_spared_or_accepted_by_name(shop, p
         rejected = shop.cli(*undo, "--yes", *words)
         assert (1, True) == (rejected.exit_code, error in " ".join(rejected.stderr.split())), rejected.stderr
     assert (2, None, 6, 4) == (shop.row.revision, shop.row.rewind, shop.value("totals"), shop.value("recent"))
+
+    configure(shop.admin, shop.name, {"cleanup.policy": "compact"})
+    assert "compaction may have deleted records" in shop.cli(*undo, "--yes", "--query", "totals").stderr
+    configure(shop.admin, shop.name, {"cleanup.policy": "delete"})
 
     backfills, hour = Recomputes(shop.registry.engine), {"from_ms": 0, "to_ms": HOUR_MS}
     backfills.slice_done(backfills.ask(shop.name, "totals", **hour, dry_run=False), **hour, batch=None, counts={})
