@@ -55,6 +55,14 @@ class DeltaSink:
         self._log = jvm.sql_object("delta.DeltaLog").forTable(session._jsparkSession, path)
         self._commits: dict[int, Commit] = {}
 
+    def created_ms(self) -> int | None:
+        """When the table was created, or 0 if its log does not say; None if there is none yet."""
+        snapshot = called(self._log, "update")
+        if snapshot.version() < 0:
+            return None
+        created = snapshot.metadata().createdTime()
+        return int(created.get()) if created.isDefined() else 0
+
     def as_stored(self, rows: DataFrame) -> AbstractContextManager[DataFrame]:
         return nullcontext(self._converted(rows, called(self._log, "update")))
 

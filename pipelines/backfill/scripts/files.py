@@ -56,6 +56,11 @@ class FileSink:
             if not dry_run:
                 self._folder.write(_OWNER, owner.encode())
 
+    def created_ms(self) -> int | None:
+        """When the folder became a destination; None if it is none yet."""
+        found = self._folder.size_and_time(_OWNER)
+        return None if found is None else found[1]
+
     @contextmanager
     def as_stored(self, rows: DataFrame) -> Iterator[DataFrame]:
         work = f"{_HIDDEN}/{uuid.uuid4().hex}"

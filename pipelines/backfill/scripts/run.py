@@ -7,7 +7,7 @@
 Before each slice the scratch run catches up with the live query, which then stands still until the slice is committed.
 So the slice holds the rows of exactly those records that the live query has delivered.
 
-If a query that streams from the sink can only take new rows, all slices are compared before step 2, and again in step 3.
+If rows may only be added, for the sake of a reader or of a removed topic, all slices are also compared before step 2.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def script_backfill(query: ScriptQuery, around: Surroundings, request: Request, 
         hint = "add --current-tables to join with its rows of today"
         raise InvalidInput("the query joins a static table, whose earlier rows are not known", hint=hint)
     if not options.destination:
-        RemovedResults.of(query, found).require_none_from(request.from_ms // 1000)
+        RemovedResults.of(query, found).require_range_from(request.from_ms // 1000)
     # A backfill in place leaves out some dead letters, so it has an index of its own.
     times = SourceTimes(live, found.trace, found.traced, (found.plan.time_column, bool(options.destination)))
     downstream = Downstream(query, found, around, request)
@@ -197,17 +197,17 @@ class _Backfill:
         if self._times.index.earliest_s in (None, NEVER):
             spool.require_times()
         self._report(scratch, spool.earliest_s)
-        slices, dry_run = (
-            partial(self._slices, spool, scratch, session, is_live=destination is None),
-            self._request.dry_run,
-        )
-        if not (dry_run or isinstance(sink, AppendedResults)) and self._downstream.needs_appends:
+        removed, dry_run = RemovedResults.of(self._query, self._found), self._request.dry_run
+        if destination is not None and isinstance(sink, DeltaSink | FileSink):
+            removed = removed.in_destination(sink.created_ms())
+        slices = partial(self._slices, spool, scratch, session, removed, is_live=destination is None)
+        needs_appends = self._downstream.needs_appends or removed.may_be_from(self._seconds.start)
+        if needs_appends and not (dry_run or isinstance(sink, AppendedResults)):
             yield from slices(sink, dry_run=True)
         if destination is None:
             assert self._found.trace is not None
-            counts["state"] = yield from OpenState(live, scratch, time, self._seconds).reconcile(
-                self._found.trace.states
-            )
+            state = OpenState(live, scratch, time, self._seconds)
+            counts["state"] = yield from removed.sparing_state(state.reconcile(self._found.trace.states))
         if isinstance(sink, AppendedResults):
             for chunk in spool.chunks(self._seconds):
                 for records in self._records(chunk).to_batches():
@@ -220,13 +220,19 @@ class _Backfill:
         return counts
 
     def _slices(
-        self, spool: Spool, scratch: Recomputation, session: SparkSession, sink: Sink, *, is_live: bool, dry_run: bool
+        self,
+        spool: Spool,
+        scratch: Recomputation,
+        session: SparkSession,
+        removed: RemovedResults,
+        sink: Sink,
+        *,
+        is_live: bool,
+        dry_run: bool,
     ) -> Counted:
         around, counts = self._around, Counter[str]()
         compared = [name for at, name in enumerate(self._query.frame.columns) if at not in self._found.volatile]
         boundaries = Boundaries(session, self._time, sink.as_stored, sink.margin_s)
-        # A destination has the rows of earlier backfills.
-        require_removable = RemovedResults.of(self._query, self._found).require_none_from
         for seconds in spool.slices(_PAGES_PER_SLICE * self._live.page, boundaries.at_or_after):
             with ExitStack() as stack:
                 if is_live:
@@ -235,7 +241,9 @@ class _Backfill:
                     stack.enter_context(around.held())
                     scratch.shadow.catch_up()
                 earliest_s = spool.earliest_s if is_live and scratch.is_whole else None
-                part = Slice(seconds, self._time, compared, dry_run, earliest_s, around.fence, require_removable)
+                part = Slice(
+                    seconds, self._time, compared, dry_run, earliest_s, around.fence, removed.require_none_from
+                )
                 if not dry_run:
                     part = replace(part, before_removal=self._downstream.check_removal)
                 wanted = stack.enter_context(spool.frame(range(seconds.start - sink.margin_s, seconds.stop)))

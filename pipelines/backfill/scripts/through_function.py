@@ -97,7 +97,7 @@ class FunctionBackfill:
         if self._request.dry_run:
             around = replace(around, held=nullcontext, on_sending=lambda _rows: False, unfinished_ms=None)
         if around.unfinished_ms is None:
-            from_ms = self._times.first_merge_ms(self._seconds)
+            from_ms = self._first_merge_ms(self._seconds)
         else:
             from_ms = self._start_of_repair(min(around.unfinished_ms // 1000, self._seconds.start))
         if from_ms is None:
@@ -122,10 +122,17 @@ class FunctionBackfill:
             self._live, lambda output: self._recomputation(compiled, {}, output).run, has_origins=frame is not None
         )
 
+    def _first_merge_ms(self, seconds: range) -> int | None:
+        """From when the records are sent again. Raises `InvalidInput` if they could displace a removed topic's rows."""
+        removed = RemovedResults.of(self._query, self._found)
+        removed.require_range_from(seconds.start)
+        if (from_ms := self._times.first_merge_ms(seconds)) is not None:
+            removed.require_sent_from(from_ms)
+        return from_ms
+
     def _start_of_repair(self, from_s: int) -> int | None:
         try:
-            RemovedResults.of(self._query, self._found).require_none_from(from_s)
-            from_ms = self._times.first_merge_ms(range(from_s, NEVER))
+            from_ms = self._first_merge_ms(range(from_s, NEVER))
             if from_ms is not None:
                 starts_at(self._live, from_ms)
         except InvalidInput:

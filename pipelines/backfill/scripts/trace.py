@@ -49,8 +49,6 @@ class Trace:
     states: the state to correct, the first operator's first.
     slack_ms: by topic, how much earlier than its result a record's timestamp can be; None if that is unknown.
     computed: the topics whose records hold the time elsewhere than in their timestamp, with the expression that reads it.
-    lead_ms: how much later than a record's arrival its results' time can be, unless it holds a time in the future.
-        None if a join keeps its rows for ever.
     is_single: no record has several times, as it has in sliding windows.
     """
 
@@ -61,14 +59,6 @@ class Trace:
         # By topic, the time's expression for each time that the query reads it; None if it is unknown.
         self._times: dict[str, list[Expression | None]] = {}
         self.slack_ms: dict[str, int | None] = {}
-        self._source_lead_ms = 0
-        self._kept_ms: list[int | None] = []
-
-    @property
-    def lead_ms(self) -> int | None:
-        if None in self._kept_ms:
-            return None
-        return self._source_lead_ms + sum(max(0, each or 0) for each in self._kept_ms)
 
     def payload_times(self) -> dict[str, list[Expression]]:
         """By topic, the expressions that give all times of its records, where Kafka's timestamps do not bound them."""
@@ -111,9 +101,6 @@ class Trace:
         return self
 
     def _read(self, source: Source, slack_ms: int | None, time: Expression | None = None) -> None:
-        # A time in the payload may be a local one.
-        lead_ms = _ZONE_MS if time is None else _slack_ms(time, otherwise=_ZONE_MS)
-        self._source_lead_ms = max(self._source_lead_ms, lead_ms or 0)
         for topic in source.topics:
             self._times.setdefault(topic, []).append(time)
             before = self.slack_ms.get(topic, 0)
@@ -140,7 +127,6 @@ class Trace:
         own = next((at for at in (0, 1) if time is not None and references(time) <= identities(sides[at])), None)
         if kept not in ([], [own]):
             raise NotInPlace("the time column is not computed from the one side whose rows the join preserves")
-        self._kept_ms += [each.keep_ms for side, each in enumerate(operator.join.sides) if side != own]
         for side, feed in enumerate(node.feeds):
             if own in (side, None):
                 self._feed(feed, sides[side], None if own is None else time, is_single=is_single)
@@ -163,8 +149,6 @@ class Trace:
                 )
             if isinstance(operator, FindTimelyPairs) and _preserved(operator):
                 raise NotInPlace("the time column is not computed from the one side whose rows a join preserves")
-            if isinstance(operator, FindTimelyPairs):
-                self._kept_ms += [each.keep_ms for each in operator.join.sides]
             for each in origin.feeds:
                 self._beside(each)
 
@@ -191,14 +175,11 @@ def _require_stable(node: Node) -> None:
         raise NotInPlace("the rows that the query's limit has counted cannot be corrected")
 
 
-def _slack_ms(time: Expression, otherwise: int | None = None) -> int | None:
-    """How much later than a Kafka record's timestamp an expression over that record can be.
-
-    `otherwise` is that amount for a time which does not come from the timestamp.
-    """
+def _slack_ms(time: Expression) -> int | None:
+    """How much later than a Kafka record's timestamp an expression over that record can be; None if that is unknown."""
     kind, more_ms = jvm.kind(time), 0
     if kind == "AttributeReference":
-        return 0 if time.name() == "timestamp" else otherwise
+        return 0 if time.name() == "timestamp" else None
     if (window := window_of(time)) is not None:
         child, more_ms = window.time, window.size_us // 1000 + 1
     elif kind == "GetStructField" or kind == "Alias":
@@ -208,6 +189,6 @@ def _slack_ms(time: Expression, otherwise: int | None = None) -> int | None:
     elif kind == "Cast" and wire.type_json(time) in ("date", "string", "timestamp", "timestamp_ntz", "long"):
         child, more_ms = time.child(), _ZONE_MS
     else:
-        return otherwise
-    found = _slack_ms(child, otherwise)
+        return None
+    found = _slack_ms(child)
     return None if found is None else found + more_ms

@@ -80,6 +80,11 @@ class MemoryScript:
         for stage, (_, program) in zip(self.live.memory.stages, self._stages(), strict=True):
             stage._program = program
 
+    def forget(self, topic, at_ms):
+        """Makes this a topic that the query has read until that time."""
+        removed = {"q": ((topic, "id", at_ms),)}
+        self._query = replace(self._query, script=replace(self._query.script, removed_topics=removed))
+
     def run(self, *batches):
         self.live.run(*batches)
         new, self._delivered = self.live.output[self._delivered :], len(self.live.output)
@@ -101,6 +106,8 @@ class MemoryScript:
         """The time must be the first column."""
         new = Counter(_tuples(wanted.toArrow()))
         old = Counter({row: count for row, count in self.rows.items() if row[0] in part.seconds})
+        if surplus := old - new:
+            part.require_removable(min(row[0] for row in surplus))
         if not part.dry_run:
             self.rows = self.rows - old + new
         return Counter(
