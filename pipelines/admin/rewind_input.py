@@ -93,7 +93,8 @@ class TopicInput:
     def latest_start_ms(self, offsets: Mapping[int, int], at_ms: int) -> int | None:
         """The latest start of the replay for which `require` accepts a removal of rows; None if any would do."""
         compaction = self.compaction_since(at_ms)
-        lifetimes = [each for each in (self._retention_ms, compaction and compaction.lag_ms) if each is not None]
+        lag_ms = None if compaction is None else compaction.lag_ms
+        lifetimes = [each for each in (self._retention_ms, lag_ms) if each is not None]
         if not lifetimes or _has_all_from(self._ends, offsets):
             return None
         starts = range(self._start.at_ms, self._start.at_ms + min(*lifetimes, _YEAR_MS) + _MINUTE_MS, _MINUTE_MS)
