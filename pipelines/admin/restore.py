@@ -88,6 +88,8 @@ class QueryRestore:
 
     def check(self, point: RestorePoint) -> RestoreCheck:
         """Raise `InvalidInput` or `Unrecoverable` if the query cannot go back to the point. It may be running."""
+        if self._removes_rows:
+            self._inputs.record_compaction(point_store(self._first, self._settings))
         self._require(point, reads=True)
         with ExitStack() as stack:
             for version in self._versions(point, stack):

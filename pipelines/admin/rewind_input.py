@@ -11,6 +11,7 @@ from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin, Topic
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.compaction import Compaction, CompactionHistory, strictest
+from statestore.snapshots.points import PointStore
 
 _LATER = "choose a later time"
 _MINUTE_MS = 60_000
@@ -52,6 +53,11 @@ class TopicInput:
         """The strictest settings from this time until now, or else today's; None if the topic was not compacted."""
         earlier = None if at_ms is None else self._history.since(self.name, at_ms)
         return strictest([Compaction.of(self.configs), earlier])
+
+    def record_compaction(self, points: PointStore | None) -> None:
+        """Keep today's settings with the points, so that turning compaction off does not get a rejected rewind through."""
+        if points is not None and self.found is not None and (today := Compaction.of(self.configs)) is not None:
+            points.record_passing_compaction(self.name, now_ms(), today)
 
     def require(self, offsets: Mapping[int, int], *, removes_rows: bool, at_ms: int | None = None) -> None:
         """Raise `InvalidInput` unless the records from these offsets on are there. Other partitions start at 0.

@@ -18,6 +18,7 @@ from statestore.kafka.reader import Reader
 from statestore.log.batch_log import Planned, Range, inputs_in, slot_of
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.compaction import CompactionHistory
+from statestore.snapshots.points import PointStore
 
 log = structlog.get_logger()
 # Next offsets, keyed by slot as a string.
@@ -89,6 +90,11 @@ class QueryInputs:
             for topic, ranges in inputs
             if topic.name in streams and topic.may_be_compacted({r.partition: r.start for r in ranges}, at_ms)
         ]
+
+    def record_compaction(self, points: PointStore | None) -> None:
+        """Keep the topics' present compaction settings with the query's points."""
+        for topic in self._topics.values():
+            topic.record_compaction(points)
 
     def latest_starts_ms(self, offsets: Offsets, at_ms: int) -> Iterator[int | None]:
         """For each topic, by when the replay of removed rows has to start."""

@@ -78,6 +78,10 @@ class CompactionHistory:
         """Whether these are the newest settings that were recorded."""
         return any(change.compaction == compaction for change in self._changes[_digest(topic)][-1:])
 
+    def newest(self, topic: str) -> Compaction | None:
+        """The settings that were recorded last; None if they are off, or if there are none."""
+        return next((change.compaction for change in reversed(self._changes[_digest(topic)])), None)
+
     def unneeded(self, oldest_ms: int | None) -> list[str]:
         """The names that say nothing about the time from the oldest point on. Without a point, that is all of them."""
         return [

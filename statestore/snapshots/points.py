@@ -106,7 +106,14 @@ class PointStore:
     def record_compaction(self, topic: str, at_ms: int, compaction: Compaction | None) -> None:
         """Record a source topic's settings at this time, unless they are the same as before."""
         if not self.compaction().ends_with(topic, compaction):
-            self.objects.put(self.prefix + change_name(topic, at_ms, compaction), b"")
+            self._mark(change_name(topic, at_ms, compaction))
+
+    def record_passing_compaction(self, topic: str, at_ms: int, compaction: Compaction) -> None:
+        """Record settings that a command has seen, for that moment only. A running driver may never see them end."""
+        history = self.compaction()
+        if not history.ends_with(topic, compaction):
+            self._mark(change_name(topic, at_ms + 1, history.newest(topic)))
+            self._mark(change_name(topic, at_ms, compaction))
 
     def compaction(self) -> CompactionHistory:
         """List the compaction settings that the source topics have had."""
@@ -151,6 +158,9 @@ class PointStore:
         undone = _undone_batches(self._names())
         self.objects.delete(lost)
         self.objects.delete([self.prefix + name for name, batches in undone.items() if batches[-1] > after])
+
+    def _mark(self, name: str) -> None:
+        self.objects.put(self.prefix + name, b"")
 
     def _names(self) -> list[str]:
         return [info.key.removeprefix(self.prefix) for info in self.objects.list(self.prefix)]

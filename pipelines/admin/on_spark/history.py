@@ -52,5 +52,10 @@ class PointHistory(PointStore):
             elif later := [entry.batch for entry in store.entries() if entry.at_ms > point.at_ms]:
                 store.undo(after=later[0] - 1, until=later[-1])
 
+    def _mark(self, name: str) -> None:
+        # The store of the newest point is the last to expire.
+        newest = max(self._stores.values(), key=lambda store: max((each.at_ms for each in store.entries()), default=0))
+        newest._mark(name)
+
     def _names(self) -> list[str]:
         return [name for store in self._stores.values() for name in store._names()]

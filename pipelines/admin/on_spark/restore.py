@@ -83,14 +83,16 @@ class SparkRestore:
         return None
 
     def check(self, point: RestorePoint, call: ScriptCall) -> RestoreCheck:
-        """Say what a rewind to the point would do, or raise its refusal. It changes nothing, and the query may run."""
+        """Say what a rewind to the point would do, or raise its refusal. It changes no data, and the query may run."""
         # Imported late, because it loads Spark.
         from pipelines.admin.on_spark.in_script import check_position
 
-        if (refused := self.refusal(point)) is not None:
-            raise refused
         position = SparkPosition.from_json(point.position)
         starts = kafka_offsets(position.offsets)
+        for topic in {*starts, *self._record.topics} if self._removes_rows else ():
+            self._input(topic).record_compaction(self._points)
+        if (refused := self.refusal(point)) is not None:
+            raise refused
         start = self._start if self._removes_rows else None
         last, tables_latest_ms = call(point.query, check_position, point.batch, position, start, self._query_ids)
         if last is None:

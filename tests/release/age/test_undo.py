@@ -5,6 +5,7 @@ import signal
 from collections import Counter
 from contextlib import closing, nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -16,6 +17,7 @@ from ops.drivers import control
 from ops.undo.plan import Request
 from ops.undo.queries import queries_of
 from ops.undo.rewind import rewind
+from pipelines.admin import replay_start
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, log_of
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
 from statestore.errors import InvalidInput
@@ -31,7 +33,6 @@ from tests.support.own_broker import own_broker, quick_compiler
 from tests.support.pipeline import settings_for
 from tests.support.rewinding import killed_at, require_held
 from tests.support.scripts import ScriptWorld
-from tests.support.topic_settings import configure
 from tests.support.waiting import await_
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -105,9 +106,6 @@ class Job(ScriptWorld):
         exists = any((self.folder / name).glob("_delta_log/*.json"))
         return rows_of([read_delta(self.folder / name)] if exists else [])
 
-    def set_cleanup_policy(self, policy):
-        configure(self.admin, self.name, {"cleanup.policy": policy})
-
     def hasten_compaction(self):
         for stage in deployed_stages(self.row):
             for topic in self.admin.describe([stage.batches_topic, stage.changelog_topic]):
@@ -148,11 +146,12 @@ def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, u
         for point in ("rewind.reverted", "rewind.sink-restored"):
             arm(points, point)
         job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
-        job.set_cleanup_policy("compact")
-        with pytest.raises(InvalidInput, match="source topic is compacted"):
+        job.admin.configure(unique, {"retention.ms": str(DAY_S * 1000)})
+        job.await_("the retention", lambda: job.admin.configs(unique)["retention.ms"] == str(DAY_S * 1000))
+        a_day_later = patch.object(replay_start, "now_ms", lambda: now_ms() + DAY_S * 1000)
+        with a_day_later, pytest.raises(InvalidInput, match="about to expire"):
             rewind(*job.target, Request())
         assert 7 == len(job.table("rows"))
-        job.set_cleanup_policy("delete")
         job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
         assert 4 == len(job.table("rows"))
         assert "rewind of the pipeline is unfinished" in job.command("start", unique, code=1).stderr

@@ -63,6 +63,9 @@ def test_compaction_while_the_query_was_idle_counts_and_the_input_must_last_unti
     store = job.points
     store.objects.delete([store.prefix + name for name in store.compaction().unneeded(None)])
     assert "no compaction settings" in job.check(point).notes[-1]
+    for policy, reason in (("compact", "is compacted"), ("delete", "has been compacted")):
+        configure(job, {"cleanup.policy": policy})
+        refused(job, later, reason)
 
 
 @pytest.mark.full

@@ -194,6 +194,19 @@ def compaction_counts_after_it_was_turned_off_and_its_points_were_undone_and_del
 
 
 @scenario()
+def compaction_that_only_a_rejected_rewind_has_seen_still_counts(world):
+    _deploy(world)
+    point, _ = _advance(world, 1), _advance(world, 1)
+    world.cluster.topics["in"].settings["cleanup.policy"] = "compact"
+    _require_rejected(world, point, "is compacted", removes_rows=True)
+    world.cluster.topics["in"].settings["cleanup.policy"] = "delete"
+    _require_rejected(world, point, "has been compacted since then", removes_rows=True)
+    assert point_store(world.chain[0], world.settings).compaction().ends_with("in", None)
+    later, _ = _advance(world, 1), _advance(world, 1)
+    assert _query(world, removes_rows=True).refusal(later) is None
+
+
+@scenario()
 def compaction_is_noticed_while_the_query_is_idle(world):
     _deploy(world)
     point = _advance(world, 1)
