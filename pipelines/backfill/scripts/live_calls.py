@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import threading
+import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -57,7 +58,7 @@ class LiveCalls:
         if reason := unsafe_write(write):
             self.note_unsafe(reason)
             return
-        target = target_of(write, partition_expressions if self._reads_id else lambda _write: ())
+        target = target_of(write, self._partitions)
         secrets = secret_values(write.options)
         digest = hashlib.sha256(without_secrets(repr(target), secrets).encode()).hexdigest()[:16]
         name = self._masked(without_secrets(write.destination({})[2], secrets))
@@ -65,6 +66,14 @@ class LiveCalls:
             self._targets[digest] = name
             if not self.calls.target or self.calls.reads_id is None:
                 self._update(replace(self.calls, target=name, reads_id=self._reads_id))
+
+    def _partitions(self, write: Write) -> tuple[str, ...]:
+        try:
+            return partition_expressions(write) if self._reads_id else ()
+        except SPARK_ERRORS as error:
+            # The write itself may still succeed. Its target then counts as a new one.
+            log.warning("cannot tell which partitions a write replaces", error=type(error).__name__)
+            return (uuid.uuid4().hex,)
 
     def before_run_once(self) -> None:
         self.note_unsafe(RUNS_ONCE)
