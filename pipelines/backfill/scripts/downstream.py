@@ -9,7 +9,7 @@ from pipelines.backfill.scripts.appends import DELTA, JDBC
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import TOPIC, parse_destination
-from pipelines.scripts.compiler.lineage import location_of, target_location
+from pipelines.scripts.compiler.lineage import location_of
 
 
 class Downstream:
@@ -64,8 +64,8 @@ def _written(query: ScriptQuery, found: Analysis, destination: str) -> list[tupl
         kind, path = parse_destination(destination)
         return [] if kind == TOPIC else [(location_of(session, kind, path, None), kind == DELTA)]
     if found.plan.method == FUNCTION:
-        writes = query.planned.record.writes
-        return [(target_location(session, kind, target), kind != "files") for kind, target, *_ in writes]
+        # The stored record has the locations that the function was seen to write.
+        return [(each, True) for record in query.script.queries if record.name == query.name for each in record.outputs]
     if append is None or append.format == JDBC:
         return []
     return [(location_of(session, append.format, append.option("path"), append.table), append.format == DELTA)]

@@ -123,6 +123,13 @@ def test_the_writer_and_the_reader_are_warned_of_a_schedule(world, destination):
     assert [] == warnings("down")
 
 
+def test_the_schedule_command_prints_the_warning_for_both_pipelines(world, driver):
+    world.log.change(put(PIPELINE, "up", WRITER), put(PIPELINE, "down", reader_body(BRONZE)))
+    world.log.change(put(DESIRED, "up", with_schedule({}, parse_schedule("@daily", "3d"))))
+    for pipeline in ("up", "down"):
+        assert "Warning: A scheduled backfill of up.bronze" in CliRunner().invoke(app, ["schedule", pipeline]).output
+
+
 def test_a_schedule_keeps_the_option_wherever_it_is_given(tmp_path):
     entry = '[p]\nfile = "job.py"\nbackfill = { cron = "@daily", lookback = "3d", allow_differences = ["down.silver"] }'
     (tmp_path / "pipelines.toml").write_text(entry)

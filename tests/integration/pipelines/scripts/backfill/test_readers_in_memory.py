@@ -1,4 +1,4 @@
-"""A backfill of several slices whose sink has a reader, with the live query in memory."""
+"""Backfills whose sink has a reader, with the live query in memory."""
 
 from collections import Counter
 from dataclasses import replace
@@ -7,6 +7,7 @@ import pytest
 from pyspark.sql import functions as F
 
 from pipelines.backfill.scripts import run
+from pipelines.delivery.writer import Writer
 from pipelines.plan.periods import HOUR_MS
 from statestore.errors import InvalidInput
 from tests.support.backfill.readers import reader_pipeline
@@ -60,6 +61,21 @@ def test_a_wrong_row_in_the_last_slice_keeps_the_first_and_the_state_unchanged(s
     assert (before, 0, 3) == (sums.rows, sums.live.corrections, sums.slices)
     done = sums.backfill(*ALL, allow_differences=["down.silver"])
     assert (2, 1, 1, 6) == (done.added, done.removed, done.state, sums.slices)
+
+
+def test_a_function_is_not_called_while_a_table_that_it_writes_has_a_reader(session):
+    calls, table = [], "file:///lake/orders"
+    writer = Writer("foreachBatch", function=lambda rows, _: calls.append(rows.count()))
+    script = MemoryScript(orders(session), writer, idempotent=("q",))
+    script.run([order(1, 0)])
+    stored = (replace(script._query.planned.record, outputs=(table,)),)
+    script._query = replace(script._query, script=replace(script._query.script, queries=stored))
+    script.around = replace(script.around, pipelines=lambda: [reader_pipeline(table)])
+    with pytest.raises(InvalidInput, match=r"function may rewrite.*down\.silver"):
+        script.backfill(*ALL)
+    assert [] == calls
+    (warning,) = script.backfill(*ALL, allow_differences=["down.silver"]).warnings
+    assert ([1], True) == (calls, "down.silver streams" in warning)
 
 
 def test_a_wrong_row_that_is_delivered_after_the_comparison_is_not_removed(sums):
