@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from ops.actions.backfill_readers import sql_sink_folders, sql_sinks_of
 from ops.actions.script_process import ScriptProcess
@@ -15,7 +16,7 @@ from pipelines.plan.backfills import NONE
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.plan.sql_plan import result_query
 from pipelines.scripts.deployment.definition import QueryRecord
-from pipelines.scripts.deployment.lineage import deployed_queries, records_of, table_joiners
+from pipelines.scripts.deployment.lineage import deployed_queries, records_of, started_queries, table_joiners
 
 _UNJUDGED = "its script starts it after the first wait, and no driver of this release has yet seen its plan"
 _UNCHECKED = "it joins the Delta table {}, which cannot be checked because the script starts it after its first wait"
@@ -35,6 +36,21 @@ def judged(script: ScriptProcess, record: QueryRecord, since_ms: int) -> tuple[R
     else:
         return ReplayVerdict(), [_UNJUDGED]
     return verdict, [*(cause.text for cause in verdict.against_rewinds), *reasons]
+
+
+def with_verdicts(script: ScriptProcess) -> PipelineDefinition:
+    """The script's pipeline, with each query's verdict as its code gives it now. An earlier release has stored none."""
+    from pipelines.admin.replay_checks import judged_again
+
+    row = script.row
+    if row.script is None:
+        return row
+    verdicts = {name: found for name in started_queries(row) if (found := script.call(name, judged_again)) is not None}
+    queries = [
+        {**each, "replay": verdicts[each["name"]].to_json()} if each["name"] in verdicts else each
+        for each in row.script["queries"]
+    ]
+    return replace(row, script={**row.script, "queries": queries})
 
 
 def join_notes(verdict: ReplayVerdict) -> list[str]:

@@ -13,7 +13,7 @@ from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
 from ops.machine.testing import session
-from ops.undo.differences import cut_back_tables, join_notes, judged, keeps_rows, of_joiners
+from ops.undo.differences import cut_back_tables, join_notes, judged, keeps_rows, of_joiners, with_verdicts
 from ops.undo.plan import Difference, OwedBackfill, QueryPlan
 from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.admin.on_spark.restore import SparkRestore
@@ -89,8 +89,8 @@ class RewindableQuery:
         if keeps_rows(self.row, self.name, plan.sink):
             # All of its rows stay, and the user has to accept that anyway.
             own, notes = [], [*notes, *(f"the replay can give other rows: {reason}" for reason in reasons)]
-        rows = definitions_with(self.registry, self.row)
         tables = cut_back_tables(self.settings, self.row, self.name, plan.sink)
+        rows = definitions_with(self.registry, with_verdicts(script)) if tables else []
         others = [each for location in tables for each in of_joiners(rows, location)]
         owed = tuple(
             OwedBackfill(*each) for each in owed_backfills(self.registry, self.row.name, self.name, point.at_ms)

@@ -39,6 +39,7 @@ from pipelines.plan import ON_COMMIT, Query
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import sql_plan_of
+from pipelines.plan.sql_replay import sql_verdict
 from pipelines.plan.stage import SCRIPT
 from pipelines.reads.as_of import PastVersion, common_batch, past_version, point_store, require_point_in_time_reads
 from pipelines.reads.expressions import Spark
@@ -148,6 +149,7 @@ def rewind(
     stages, admin = stages_of(deployed, registry), Admin(settings.kafka_config())
     name = deployed.stage.query
     require_rewindable(stages, settings, registry, admin)
+    _require_same_rows(stages[-1])
     with ExitStack() as stack:
         rewrite = stack.enter_context(closing(QueryRewrite(stages, settings)))
         if not dry_run:
@@ -176,6 +178,17 @@ def rewind(
                     version.check()
             return Rewound(name, batch, None, offsets_again(now, ranges))
         return commit_rewind(rewrite, versions, states, ranges, table, settings, on_progress)
+
+
+def _require_same_rows(last: DeployedStage) -> None:
+    """Raise `InvalidInput` for a SQL table whose rows the replay could lose. A stream keeps those of the first pass."""
+    plan = sql_plan_of(last.stage)
+    if plan is None or (plan.query.stateless and not plan.query.changelog):
+        return
+    if causes := sql_verdict(plan).against_rewinds:
+        name = last.stage.query
+        hint = f"accept that with `rollforward rewind {last.pipeline} --query {name} --allow-differences {name}`"
+        raise InvalidInput("the replay could lose rows", query=name, reason=causes[0].text, hint=hint)
 
 
 def require_rewindable(

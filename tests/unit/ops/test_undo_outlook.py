@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.undo.differences import of_joiners
+from ops.undo.differences import of_joiners, with_verdicts
 from ops.undo.outlook import script_outlooks
 from pipelines.config.settings import Settings
 from pipelines.metastore.pipeline_body import empty_body
@@ -82,3 +82,10 @@ def test_the_queries_of_other_pipelines_count():
 def test_a_query_of_an_earlier_release_may_join_any_table(backfill, state, may_join):
     old = pipeline("old", query("j", replay={}, backfill=backfill), state=state)
     assert ["old.j"] * may_join == [each.query for each in of_joiners([old], LAKE)]
+
+
+def test_the_rewound_script_is_judged_again_whatever_an_earlier_release_has_stored():
+    old = pipeline("shop", query("j", replay={}), query("k", replay={}, backfill={"needs_current_tables": True}))
+    verdicts = {"j": ReplayVerdict(joins=(JoinedTable(LAKE),)), "k": ReplayVerdict(joins=(JoinedTable(""),))}
+    script = SimpleNamespace(row=old, call=lambda name, _function: verdicts[name])
+    assert ["shop.j"] == [each.query for each in of_joiners([with_verdicts(script)], LAKE)]
