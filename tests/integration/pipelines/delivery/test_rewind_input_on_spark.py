@@ -8,6 +8,7 @@ import pytest
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import describe_pipeline, start_pipeline
 from statestore.kafka.admin import Admin
+from statestore.snapshots.points import point_stores
 from tests.integration.pipelines.delivery.test_rewind_on_spark import BUG, SourceTable, job_of, missing, refused
 from tests.support.waiting import await_
 
@@ -60,7 +61,7 @@ def test_compaction_while_the_query_was_idle_counts_and_the_input_must_last_unti
     assert [] == deadline_notes(job, later)
 
     # As 0.7.0 has left it.
-    store = job.points
+    (store,) = point_stores(job.points.objects, job.name)
     store.objects.delete([store.prefix + name for name in store.compaction().unneeded(None)])
     assert "no compaction settings" in job.check(point).notes[-1]
     for policy, reason in (("compact", "is compacted"), ("delete", "has been compacted")):
