@@ -1,16 +1,15 @@
 """Keeps a backfill from deleting the results of topics that the query no longer reads.
 
 Only Kafka's timestamp says how late those results can be. A time from the payload, such as a due date, has no bound. Any
-row and any open state may then be a removed topic's, so a backfill may only add rows.
+row and any open state may then be a removed topic's, so a backfill may only add to both.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from pipelines.backfill.live import Corrections
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
 from pipelines.plan.backfills import FUNCTION, KEYS, RANGE
 from pipelines.plan.periods import HOUR_MS
@@ -85,17 +84,10 @@ class RemovedResults:
         if self.until_ms is None and merge_ms < self.removed_ms + _MARGIN_MS:
             raise self._refusal()
 
-    def sparing_state(
-        self, steps: Generator[Corrections | None, None, int]
-    ) -> Generator[Corrections | None, None, int]:
-        """The steps that correct open state. If any of it may be theirs, the first correction raises `InvalidInput`."""
-        if self.until_ms is not None:
-            return (yield from steps)
-        for corrections in steps:
-            if corrections:
-                raise self._refusal()
-            yield None
-        return 0
+    def require_state_removable(self) -> None:
+        """Raise `InvalidInput` if an entry of open state in an accepted range may hold what they have contributed."""
+        if self.until_ms is None:
+            raise self._refusal()
 
     def _refusal(self) -> InvalidInput:
         return InvalidInput(

@@ -206,8 +206,11 @@ class _Backfill:
             yield from slices(sink, dry_run=True)
         if destination is None:
             assert self._found.trace is not None
-            state = OpenState(live, scratch, time, self._seconds)
-            counts["state"] = yield from removed.sparing_state(state.reconcile(self._found.trace.states))
+            state = OpenState(live, scratch, time, self._seconds, before_loss=removed.require_state_removable)
+            if removed.may_be_from(self._seconds.start) and not dry_run:
+                # A first pass discards its corrections, so that a rejection comes before any change.
+                yield from (None for _ in state.reconcile(self._found.trace.states))
+            counts["state"] = yield from state.reconcile(self._found.trace.states)
         if isinstance(sink, AppendedResults):
             for chunk in spool.chunks(self._seconds):
                 for records in self._records(chunk).to_batches():

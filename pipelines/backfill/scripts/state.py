@@ -52,7 +52,8 @@ class _SamePlace(Scope):
 class OpenState:
     """Corrects the entries whose result `time` is in `seconds`, or all if there is no time.
 
-    `removed` counts the tombstones of `keyed` groups.
+    `removed` counts the tombstones of `keyed` groups. `before_loss` is called before a correction that changes or
+    deletes an entry, and may raise.
     """
 
     def __init__(
@@ -62,8 +63,10 @@ class OpenState:
         time: TimeColumn | None,
         seconds: range,
         keyed: Keyed | None = None,
+        before_loss: Callable[[], None] = lambda: None,
     ) -> None:
         self.removed = 0
+        self._before_loss = before_loss
         self._live, self._scratch, self._time, self._seconds, self._keyed = live, scratch, time, seconds, keyed
 
     def reconcile(self, states: Sequence[TimedState]) -> Generator[Corrections | None, None, int]:
@@ -114,6 +117,8 @@ class OpenState:
                 for pair, is_in in zip(pairs, self._in_range(state, decoded(pairs), len(pairs)), strict=True)
                 if is_in
             ]
+            if any(pair.known is not None for pair in pairs):
+                self._before_loss()
             surplus, keyed, gone = [pair for pair in pairs if pair.wanted is None], self._keyed, _binary(())
             if surplus and keyed is not None and keyed.node is state.node and not keyed.shown:
                 # Only the state knows the time of these keys, so their tombstones are committed with its deletion.
@@ -137,6 +142,8 @@ class OpenState:
                     differing[at] = [
                         row for row, is_in in zip(rows, self._in_range(state, values, len(rows)), strict=True) if is_in
                     ]
+            if differing[1]:
+                self._before_loss()
             yield sum(map(len, differing)), partial(_write_rows, operator.join, state.side, differing[0], differing[1])
 
 
