@@ -1,6 +1,6 @@
 """Reads the position of a query without state from Spark's checkpoint, and moves it back.
 
-Nothing is deleted, because sinks skip the batch ids that they have seen. Instead, two committed batches with the old
+No batch id is used again, because sinks skip the ids that they have seen. Instead, two committed batches with the old
 offsets follow the last planned one, which need not have finished. It takes two, because a starting query asks its
 sources for the range between its last two batches.
 
@@ -10,7 +10,8 @@ sources for the range between its last two batches.
     4 offsets/N - 1  Spark can start again
 
 The same steps rebuild a checkpoint that is lost, and take one that has begun anew back to a point of its predecessor.
-Such a checkpoint cannot tell which ids the sink has seen, so N is far above all that are known.
+Such a checkpoint cannot tell which ids the sink has seen, so N is far above all that are known. The entries before
+that gap are deleted before step 4, because Spark's purge would try to delete every id in it.
 """
 
 from __future__ import annotations
@@ -146,8 +147,16 @@ class StatelessCheckpoint:
                 reach("spark-rewind.sink-padded")
         self._create(f"commits/{number}", commit)
         self._create(f"commits/{number - 1}", commit)
+        if not self._files.exists(f"offsets/{number - 2}"):
+            self._delete_before(number - 1)
         self._create(f"offsets/{number - 1}", entry)
         return number
+
+    def _delete_before(self, batch: int) -> None:
+        for log in ("commits", "offsets"):
+            for older in self._files.numbers(log):
+                if older < batch:
+                    self._files.delete(f"{log}/{older}")
 
     def _entry(self, batch: int) -> OffsetEntry:
         version, metadata, *offsets = self._files.lines(f"offsets/{batch}")

@@ -122,7 +122,11 @@ def test_after_a_persons_stop_it_starts_anew_with_a_warning_and_the_old_points_u
     point = job.points.newest(at_ms=before)
     assert point == job.points.newest(before_revision=2)
     job.check(point)
-    job.rewind(point)
+    kill_at("spark-rewind.before-rename", lambda: job.rewind(point), 3)
+    last = job.rewind(point).as_batch
+    # Spark's purge assumes that there is no gap.
+    for log in ("offsets", "commits"):
+        assert [last - 1, last] == sorted(int(file.name) for file in (job.checkpoint / log).glob("[0-9]*"))
     assert point == job.points.newest()
     job.run()
     assert [1, 2] == job.numbers()
