@@ -1,0 +1,58 @@
+"""A backfill's exchange and a rewind's check, in a file sink whose compacted log lists a million files."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from pyspark import SparkContext
+
+from pipelines.delivery.hadoop import Folder
+from pipelines.delivery.restore.files import FileRestore
+from pipelines.delivery.sink_entries import content_of
+from pipelines.delivery.sink_log import LOG, STAGED, SinkLog
+from tests.support.script_session import start_script_session
+
+FILES = 1_000_000
+
+
+@pytest.fixture(scope="module")
+def session(machine, tmp_path_factory):
+    """Its heap cannot hold the log twice, as reading it into one array would."""
+    if SparkContext._jvm is not None:
+        pytest.skip("an earlier test has launched the JVM with a larger heap; run this file alone")
+    small = machine.model_copy(update={"spark_driver_memory": "520m"})
+    return start_script_session(small, "large-log", tmp_path_factory.mktemp("spark"), [])
+
+
+def peak_bytes():
+    return int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1]) * 1024
+
+
+def test_neither_python_nor_the_jvm_holds_the_log(session, tmp_path):
+    def name(number):
+        return f"part-{number:07}-0f8fad5b-d9cb-469f-a165-70867728950e-c000.snappy.parquet"
+
+    status = {"size": 1, "isDir": False, "modificationTime": 1, "blockReplication": 1, "blockSize": 1, "action": "add"}
+    lines = (json.dumps({"path": f"file://{tmp_path}/{name(at)}", **status}).encode() for at in range(FILES))
+    compacted = tmp_path / LOG / "9.compact"
+    compacted.parent.mkdir()
+    with compacted.open("wb") as stream:
+        stream.writelines(content_of(lines))
+    assert session._jvm.Runtime.getRuntime().maxMemory() < 2 * compacted.stat().st_size
+    folder = Folder(session, str(tmp_path))
+    log, sink, work = SinkLog(session, folder), FileRestore(session, folder), f"{STAGED}/work"
+    folder.write(name(7), b"old")
+    folder.write(f"{work}/part-new", b"new")
+    before = peak_bytes()
+
+    mark = sink.mark("query", None)
+    old, new = [folder.url(name(7))], {f"{work}/part-new": "part-new"}
+    log.exchange(work, old, new, lambda: None, keeps_ids=True, keeps_old=True)
+    # It compares all names with the mark's digest. The rewind itself is another exchange.
+    assert "are removed" in sink.check(mark, "p/q", None)
+
+    assert peak_bytes() - before < compacted.stat().st_size / 5
+    assert ["part-new"] == [file.name for file in tmp_path.glob("part-*")]
+    assert 9 == log.last()
+    assert [*(name(at).encode() for at in range(FILES) if at != 7), b"part-new"] == list(log.base_names(9))
