@@ -73,7 +73,7 @@ def _stateless(request: Request, live: LiveQuery, database: Database) -> Steps:
     shadow = Shadow(live, run, [Pass(frozenset({0}), starts)], lambda _position: StageTime())
     yield from shadow.begin()
     counts = yield from results.reconcile(shadow.catch_up)
-    return Counts(stage.tasks, shadow.records, **counts)
+    return Counts(stage.tasks, shadow.records, warnings=(), **counts)
 
 
 def _flow(plan: SqlPlan, request: Request, live: LiveQuery, database: Database, too_young: set[int]) -> Steps:
@@ -108,7 +108,7 @@ def _flow(plan: SqlPlan, request: Request, live: LiveQuery, database: Database, 
         assert time is not None and keys is not None
         state = yield from FlowState(live, run, plan, time, keys, shadow.catch_up).reconcile(times)
         counts = Counter(state=state) + (yield from results.reconcile(keys.results, shadow.catch_up))
-    return Counts(last.tasks, shadow.records, **counts)
+    return Counts(last.tasks, shadow.records, warnings=(), **counts)
 
 
 def _streams(plan: SqlPlan, needs: Needs, live: LiveQuery, *, takes_rest: bool) -> tuple[Pass, int | None]:
