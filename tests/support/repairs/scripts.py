@@ -1,0 +1,73 @@
+"""Writes the PySpark script of some queries of `shapes`."""
+
+from tests.support.repairs.shapes import BUGS, DATABASE
+
+_BEGINNING = """
+import sqlite3
+from contextlib import closing
+from datetime import datetime
+
+from pyspark.sql import Row, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.streaming import StatefulProcessor
+
+COLUMNS = "ts timestamp, shop string, amount long"
+spark = SparkSession.builder.getOrCreate()
+
+
+def topic(name, **options):
+    options |= {"kafka.bootstrap.servers": SERVERS, "subscribe": f"{PREFIX}-{name}", "startingOffsets": "earliest"}
+    options["kafka.fetch.max.wait.ms"] = 10
+    parsed = F.from_json(F.col("value").cast("string"), "second long, shop string, amount long").alias("r")
+    records = spark.readStream.format("kafka").load(**options).select(parsed)
+    return records.selectExpr("timestamp_seconds(r.second) AS ts", "r.shop", "r.amount")
+
+
+def table(name):
+    return spark.read.format("delta").load(f"{FOLDER}/tables/{name}")
+
+
+def changes(name):
+    return spark.readStream.format("delta").load(f"{FOLDER}/tables/{name}")
+
+
+def writer(rows, name):
+    return rows.writeStream.queryName(name).option("checkpointLocation", f"{FOLDER}/checkpoints/{name}")
+
+
+def upsert(batch, batch_id):
+    rows = [(int(row.ts.timestamp()), row.shop, row.amount) for row in batch.collect()]
+    with closing(sqlite3.connect(f"{FOLDER}/sums.db")) as database, database:
+        database.executemany("REPLACE INTO sums VALUES (?, ?, ?)", rows)
+
+
+class Reminders(StatefulProcessor):
+    def init(self, handle):
+        self.handle = handle
+
+    def handleInputRows(self, key, rows, timerValues):
+        for row in rows:
+            self.handle.registerTimer(int(row.ts.timestamp()) * 1000)
+            yield Row(ts=row.ts, shop=row.shop, amount=row.amount)
+
+    def handleExpiredTimer(self, key, timerValues, expiredTimerInfo):
+        yield Row(ts=datetime.fromtimestamp(expiredTimerInfo.getExpiryTimeInMs() / 1000), shop=key[0], amount=0)
+
+"""
+
+
+def script_of(queries, bugs, **constants):
+    """`bugs` has the bug of some queries, by name. `constants` are SERVERS, FOLDER, and the PREFIX of the topics."""
+    lines = [f"{name} = {value!r}" for name, value in constants.items()]
+    lines += [_BEGINNING, *(_statement(query, BUGS.get(bugs.get(query.name), "")) for query in queries)]
+    return "\n".join([*lines, "spark.streams.awaitAnyTermination()\n"])
+
+
+def _statement(query, bug):
+    limit = f", maxOffsetsPerTrigger={query.limit}" if query.limit else ""
+    source = f'topic("{query.topic}"{limit})' if query.topic else f'changes("{query.upstream}")'
+    if query.sink == DATABASE:
+        sink = '.outputMode("update").foreachBatch(upsert).start()'
+    else:
+        sink = f'.format("{query.sink}").start(f"{{FOLDER}}/tables/{query.name}")'
+    return f'writer({source}{bug}{query.steps}, "{query.name}"){sink}'
