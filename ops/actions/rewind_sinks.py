@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ops.actions.rewind_readers import require_no_stream
+from ops.actions.rewind_readers import definitions_with, require_no_stream
 from ops.actions.script_process import ScriptProcess
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.delivery.restore.base import Mark
@@ -15,6 +15,7 @@ from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import Registry
 from pipelines.plan.stage import Stage
 from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.scripts.deployment.lineage import stream_readers
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
 # How the names of a deduplication's stores begin. It is the only state of update mode that never updates a row.
@@ -51,13 +52,15 @@ def check_sink(
     if mark is None:
         return unrestored
     # Imported late, because it loads Spark.
-    from pipelines.admin.restore_sink import check_marked
+    from pipelines.admin.restore_sink import check_marked, has_changed_since
 
     if (checked := script.call(query, check_marked, mark)) is None:
         changed = f"the sink has changed: at the point the query appended to {mark['url']}, which is left as it is"
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
     location, text = checked
-    require_no_stream(registry, script.row, query, location)
+    # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
+    if stream_readers(definitions_with(registry, script.row), location) and script.call(query, has_changed_since, mark):
+        require_no_stream(registry, script.row, query, location)
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
 
 

@@ -31,7 +31,7 @@ def require_neighbours_unchanged(
         revert, [name for name in before | after if before.get(name) is None or before[name] != after.get(name)]
     )
     functions = ", ".join(name for name, shape in after.items() if shape is not None and shape.calls_python)
-    notice = f"the revert may change the Python functions of {functions} too, and the rows that those have written stay"
+    notice = f"the revert may change the Python functions or data of {functions} too, and the rows that those have written stay"
     return [notice] if functions else []
 
 

@@ -21,7 +21,7 @@ from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.sql_replay import sql_verdict
 from pipelines.scripts.deployment.definition import Inspection, QueryRecord
-from pipelines.scripts.deployment.lineage import stream_readers
+from pipelines.scripts.deployment.lineage import deployed_queries, stream_readers
 from statestore.kafka.admin import Admin
 
 REPEATS, DIFFERENCES = "--allow-repeats", "--allow-differences"
@@ -107,6 +107,9 @@ def _of_script(
         )
     if readers := [each.name for location in record.outputs for each in stream_readers(rows, location)]:
         return Outlook(obstacle=f"its sink is the source of {', '.join(readers)}")
+    writers = (each for each in deployed_queries(rows) if not set(record.outputs).isdisjoint(each.record.outputs))
+    if others := [each.name for each in writers if (each.pipeline, each.record.name) != (rows[0].name, name)]:
+        return Outlook(obstacle=f"its sink is also written by {', '.join(others)}")
     return _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
 
 

@@ -20,7 +20,7 @@ from pipelines.scripts.compiler.lineage import replay_verdict
 
 @dataclass(frozen=True)
 class QueryShape:
-    """A hash of a query's sources, plan and sink. It does not cover the code of the Python functions that it calls."""
+    """A hash of a query's sources, plan and sink. It does not cover its Python functions, or rows from Python."""
 
     fingerprint: str
     calls_python: bool
@@ -66,5 +66,6 @@ def shape_of(found: FoundQuery) -> QueryShape | None:
     sink = [describe_sink(writer), writer.output_mode, sorted(writer.options.items())]
     sources = [[name, sorted(options.items())] for name, options in stream_sources(found.frame)]
     joined = [each.paths for each in static_tables(plan)]
-    calls_python = writer.function is not None or jvm.contains(plan, "PYTHON_UDF")
+    has_python_rows = any(jvm.kind(leaf) == "LogicalRDD" for leaf in jvm.items(plan.collectLeaves()))
+    calls_python = writer.function is not None or jvm.contains(plan, "PYTHON_UDF") or has_python_rows
     return QueryShape(fingerprint_of([sources, joined, plan_text(plan), sink]), calls_python)

@@ -23,6 +23,13 @@ def check_marked(found: FoundQuery, mark: Mark) -> tuple[str, str] | None:
         return _location(found, mark["url"]), _sink(found, mark, folder).check(mark, _owner(found), found.checkpoint)
 
 
+def has_changed_since(found: FoundQuery, mark: Mark) -> bool:
+    """Whether a restore of the marked sink would remove or bring back any rows."""
+    with jvm.active(found.session):
+        folder = _current_folder(found, mark) or Folder(found.session, mark["url"])
+        return _sink(found, mark, folder).has_changed(mark, found.checkpoint)
+
+
 def restore_marked(found: FoundQuery, mark: Mark, rewind_id: str) -> str:
     """Restore the marked sink, and say how to read the removed rows."""
     with jvm.active(found.session):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -49,11 +49,16 @@ class JoinedTable(NamedTuple):
 
 @dataclass(frozen=True)
 class ReplayVerdict:
-    """What one query allows, as its plan shows. `can_remove_rows` says that a rewind can restore its sink."""
+    """What one query allows, as its plan shows.
+
+    can_remove_rows: a rewind can restore its sink.
+    filters: a hash of the values in its conditions. If two runs of one script differ in it, Python has computed one anew.
+    """
 
     causes: tuple[Cause, ...] = ()
     joins: tuple[JoinedTable, ...] = ()
     can_remove_rows: bool = False
+    filters: str = ""
 
     @property
     def against_backfills(self) -> tuple[Cause, ...]:
@@ -67,9 +72,9 @@ class ReplayVerdict:
 
     def to_json(self) -> dict[str, Any]:
         joins = [list(each) for each in self.joins]
-        return {"causes": list(map(str, self.causes)), "joins": joins, "can_remove_rows": self.can_remove_rows}
+        return {**asdict(self), "causes": list(map(str, self.causes)), "joins": joins}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> ReplayVerdict:
         joins = tuple(JoinedTable(*each) for each in stored["joins"])
-        return cls(tuple(map(Cause, stored["causes"])), joins, stored["can_remove_rows"])
+        return cls(tuple(map(Cause, stored["causes"])), joins, stored["can_remove_rows"], stored["filters"])

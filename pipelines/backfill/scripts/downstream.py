@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from pipelines.backfill.live import Counts, Request, SentCounts
 from pipelines.backfill.readers import SinkReaders, readers_of, rewrites, would_rewrite
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
@@ -9,7 +11,7 @@ from pipelines.backfill.scripts.appends import DELTA, JDBC
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import TOPIC, parse_destination
-from pipelines.scripts.compiler.lineage import location_of
+from pipelines.scripts.compiler.lineage import location_of, target_location
 
 
 class Downstream:
@@ -17,7 +19,7 @@ class Downstream:
 
     def __init__(self, query: ScriptQuery, found: Analysis, around: Surroundings, request: Request) -> None:
         self._query, self._around, self._request = query.name, around, request
-        self._sinks = _written(query, found, request.options.destination)
+        self._sinks = _written(query, found, request.options.destination, around.known_writes)
 
     def _readers(self) -> SinkReaders:
         rows, masked = self._around.pipelines() if self._sinks else (), self._around.masked
@@ -57,15 +59,19 @@ class Downstream:
         return self._readers().warnings(rewrites(self._query, dry_run=self._request.dry_run))
 
 
-def _written(query: ScriptQuery, found: Analysis, destination: str) -> list[tuple[str, bool]]:
+def _written(
+    query: ScriptQuery, found: Analysis, destination: str, known_writes: Sequence[Sequence[str]]
+) -> list[tuple[str, bool]]:
     """The location of each table or folder that the backfill writes, and whether it may be a Delta table."""
     session, append = query.frame.sparkSession, found.append
     if destination:
         kind, path = parse_destination(destination)
         return [] if kind == TOPIC else [(location_of(session, kind, path, None), kind == DELTA)]
     if found.plan.method == FUNCTION:
-        # The stored record has the locations that the function was seen to write.
-        return [(each, True) for record in query.script.queries if record.name == query.name for each in record.outputs]
+        # The stored record has the locations that the function was seen to write, but only since the last replacement.
+        own = (each for record in query.script.queries if record.name == query.name for each in record.outputs)
+        earlier = (target_location(session, kind, target) for kind, target, *_ in known_writes)
+        return [(each, True) for each in dict.fromkeys((*own, *earlier))]
     if append is None or append.format == JDBC:
         return []
     return [(location_of(session, append.format, append.option("path"), append.table), append.format == DELTA)]

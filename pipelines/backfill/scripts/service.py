@@ -88,11 +88,14 @@ class ScriptBackfills:
             store(name, calls, _REPORT_WAIT_S if is_declared and rules_out_more else 0.0)
 
         if name not in self._calls:
-            with self._registry.engine.connect() as connection:
-                history = FunctionHistory.of(deployed_body(Snapshot(connection), self._row.name), name)
+            history = self._history(name)
             self._calls[name] = LiveCalls(history.own(code), history.earlier(code), report, self._secrets.masked)
         self._calls[name].follow(planned.writer.function)
         return self._calls[name]
+
+    def _history(self, query: str) -> FunctionHistory:
+        with self._registry.engine.connect() as connection:
+            return FunctionHistory.of(deployed_body(Snapshot(connection), self._row.name), query)
 
     def finish_exchange(self, frame: DataFrame, planned: PlannedQuery) -> None:
         """Before a query starts: finish what a killed backfill has left in the log of its file sink."""
@@ -205,7 +208,8 @@ class ScriptBackfills:
         if (seen := self._calls.get(query.name)) is not None:
             planned = replace(planned, record=replace(planned.record, calls=seen.calls.to_json()))
             on_unsafe = partial(self._note_unsafe, query.name, request, around.unfinished_ms)
-            around = replace(around, earlier_calls=seen.earlier, on_unsafe=on_unsafe)
+            writes = self._history(query.name).known_writes()["writes"]
+            around = replace(around, earlier_calls=seen.earlier, on_unsafe=on_unsafe, known_writes=writes)
         return script_backfill(replace(query, script=script, planned=planned), around, request, live)
 
     def _note_unsafe(self, query: str, request: Request, unfinished_ms: int | None, reason: str) -> None:

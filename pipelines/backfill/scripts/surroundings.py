@@ -29,6 +29,7 @@ class Surroundings:
     earlier_calls: what the calls of the query's function have shown in earlier revisions.
     on_unsafe: gets the reason for which a call of the function was refused half-way.
     pipelines: lists all deployed pipelines.
+    known_writes: the `writes` of the last revision whose function made any.
     """
 
     time_columns: Sequence[str]
@@ -46,3 +47,4 @@ class Surroundings:
     pipelines: Callable[[], Sequence[PipelineDefinition]] = tuple
     earlier_calls: Sequence[Calls] = ()
     on_unsafe: Callable[[str], None] = lambda _reason: None
+    known_writes: Sequence[Sequence[str]] = ()

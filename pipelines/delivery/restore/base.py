@@ -28,6 +28,10 @@ class Restorable(Protocol):
         """Say what `restore` would do, or raise `InvalidInput`. It changes nothing, and the query may be running."""
         ...
 
+    def has_changed(self, mark: Mark, checkpoint: str | None) -> bool:
+        """Whether its rows may differ from those at the mark, so that `restore` has work."""
+        ...
+
     def restore(self, mark: Mark, owner: str, checkpoint: str | None, rewind_id: str) -> str:
         """Remove what the stopped query wrote after the mark, and say how to read it. It can be repeated."""
         ...

@@ -79,6 +79,10 @@ class DeltaRestore:
             "until VACUUM, the version before that commit still has them (VERSION AS OF)"
         )
 
+    def has_changed(self, mark: Mark, checkpoint: str | None) -> bool:
+        commits = self._commits_since(mark, self._log.startTransaction().snapshot())
+        return any(commit.changes_rows for commit in commits.values())
+
     def restore(self, mark: Mark, owner: str, checkpoint: str | None, rewind_id: str) -> str:
         note = f"{REWIND_NOTE}{owner} ({rewind_id})"
         transaction = self._log.startTransaction()

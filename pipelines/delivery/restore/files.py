@@ -69,6 +69,10 @@ class FileRestore:
             "where Spark can read them until snapshot_retention_s has passed"
         )
 
+    def has_changed(self, mark: Mark, checkpoint: str | None) -> bool:
+        found = self._difference(mark, checkpoint)
+        return bool(found.surplus or found.returning)
+
     def restore(self, mark: Mark, owner: str, checkpoint: str | None, rewind_id: str) -> str:
         self._log.finish()
         found = self._difference(mark, checkpoint)

@@ -84,7 +84,8 @@ class LostCheckpoints:
         rewind = self._rewind_command(planned.record)
         if use.state == RELEASED:
             text = f"Query {name} has started anew, because its checkpoint {shown} was deleted. Such a start {harm}."
-            return StandingWarning(name, LOST_CHECKPOINT, f"{text} {rewind} undoes it." if rewind else text)
+            can_undo = rewind and (verdict := planned.record.verdict) is not None and verdict.can_remove_rows
+            return StandingWarning(name, LOST_CHECKPOINT, f"{text} {rewind} undoes it." if can_undo else text)
         self._report(name, replace(use, state=MISSED, location=_hashed(folder.url())))
         no_rewind = planned.record.rewind_obstacle or "it has no restore point"
         ways = (

@@ -20,6 +20,7 @@ from pipelines.delivery.restore.marks import restorable_log
 from pipelines.delivery.writer import Writer
 from pipelines.plan.replay import JoinedTable, ReplayVerdict
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
@@ -69,7 +70,8 @@ def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str
         for path in table.paths or ("",)
     )
     causes = replay_causes(frame, writer.output_mode)
-    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), restorable_log(session, writer) is not None)
+    can_remove_rows = restorable_log(session, writer) is not None
+    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), can_remove_rows, filter_fingerprint(frame))
 
 
 def _stored_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str]) -> dict[str, Any]:

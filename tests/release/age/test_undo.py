@@ -176,7 +176,9 @@ def test_a_bug_in_one_query_is_undone_beside_one_that_selects_by_the_clock(setti
         undo = ("rewind", unique, "--before-revision", "2", "--revert", "--yes")
         rejected = job.command(*undo, "--query", "recent", "--allow-differences", "recent", code=1)
         assert "changes the plans of other queries" in rejected.stderr and "queries=`rows`" in rejected.stderr
-        assert "the Python functions of counted" in " ".join(job.command(*undo, "--query", "rows").stdout.split())
+        assert "the Python functions or data of counted" in " ".join(
+            job.command(*undo, "--query", "rows").stdout.split()
+        )
         job.run_until_end()
         for folder in ("rows", "recent"):
             assert [(1,), (2,), (3,)] == rows_of(map(pq.read_table, listed_files(job.folder / folder)))

@@ -73,6 +73,9 @@ class EngineSink:
     def check(self, mark):
         return self._restorable().check(mark, "p/q", self.checkpoint)
 
+    def has_changed(self, mark):
+        return self._restorable().has_changed(mark, self.checkpoint)
+
     def restore(self, mark, rewind_id="one"):
         return self._restorable().restore(mark, "p/q", self.checkpoint, rewind_id)
 

@@ -245,3 +245,12 @@ def test_undone_changes_leave_the_appended_files_in_their_order():
         for change in reversed(changes):
             listed = list(change.undone(listed))
         assert appended == listed, seed
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_a_reader_blocks_a_rewind_only_if_rows_follow_the_point(has_changed):
+    row = row_of(sink="delta /lake/a", sources=(("table", "file:///lake/a"),))
+    answers = {"check_marked": ("file:///lake/a", "rows are removed"), "has_changed_since": has_changed}
+    script = SimpleNamespace(row=row, call=lambda _query, function, _mark: answers[function.__name__])
+    with pytest.raises(InvalidInput, match="stream from the sink") if has_changed else nullcontext():
+        assert check_sink(script, SimpleNamespace(pipelines=lambda: [row]), "q", {"url": "file:/lake/a"}).removes_rows

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.undo.differences import of_joiners, with_verdicts
+from ops.undo.differences import judged, of_joiners, with_verdicts
 from ops.undo.outlook import script_outlooks
 from pipelines.config.settings import Settings
 from pipelines.metastore.pipeline_body import empty_body
@@ -66,6 +66,7 @@ def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
 def test_the_queries_of_other_pipelines_count():
     reader, joiner = query("r", sources=(("table", LAKE),)), query("j", joins=(JoinedTable(f"{LAKE}/day=1"),))
     assert "its sink is the source of silver.r" == outlook(query(), others=[pipeline("silver", reader)]).obstacle
+    assert "its sink is also written by shop.w" == outlook(query(), query("w", outputs=(LAKE,))).obstacle
     assert ["--allow-differences gold.j"] == outlook(query(), others=[pipeline("gold", joiner)]).to_json()["needs"]
 
 
@@ -89,3 +90,10 @@ def test_the_rewound_script_is_judged_again_whatever_an_earlier_release_has_stor
     verdicts = {"j": ReplayVerdict(joins=(JoinedTable(LAKE),)), "k": ReplayVerdict(joins=(JoinedTable(""),))}
     script = SimpleNamespace(row=old, call=lambda name, _function: verdicts[name])
     assert ["shop.j"] == [each.query for each in of_joiners([with_verdicts(script)], LAKE)]
+
+
+@pytest.mark.parametrize(("stored", "differs"), [({}, False), ({"filters": "a"}, False), ({"filters": "b"}, True)])
+def test_a_filter_that_changes_between_two_runs_of_a_script_is_a_difference(stored, differs):
+    script = SimpleNamespace(call=lambda *_: ReplayVerdict(filters="a"))
+    record = query(replay=stored and ReplayVerdict(**stored).to_json())
+    assert [True] * differs == ["another filter" in each for each in judged(script, record, 0)[1]]

@@ -38,8 +38,19 @@ def plan_text(plan: jvm.Plan) -> list[str]:
     """
     children = [*jvm.items(plan.children()), *jvm.items(plan.subqueries())]
     shown = plan.argString(_ALL_FIELDS) if children else plan.schema().catalogString()
+    if jvm.kind(plan) == "LocalRelation":
+        shown += plan.data().mkString()
+    shown = _IN_LIST.sub(lambda found: ",".join(sorted(found[0].split(","))), shown)
     own = _SEEDED.sub(r"\1(\2)", _IN_PLAN_TEXT.sub("", EXPRESSION_ID.sub("", shown)))
     return [f"{jvm.kind(plan)} {own}", *(line for child in children for line in plan_text(child))]
+
+
+def filter_fingerprint(frame: DataFrame) -> str:
+    """A hash of the values with which a query's filters and joins compare; empty if there are none."""
+    nodes = (node for node in streaming_nodes(jvm.analyzed(frame)) if jvm.kind(node) in ("Filter", "Join"))
+    conditions = (EXPRESSION_ID.sub("", each.sql()) for node in nodes for each in jvm.items(node.expressions()))
+    values = {found[0] for each in conditions for found in _LITERAL.finditer(_SEEDED.sub(r"\1(\2)", each))}
+    return fingerprint_of(sorted(values))[:16] if values else ""
 
 
 def _stable(sql: str) -> str:

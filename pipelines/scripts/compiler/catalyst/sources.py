@@ -6,6 +6,7 @@ from pyspark.sql import DataFrame
 
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.kafka import kafka_options
+from pipelines.scripts.compiler.catalyst.static_sides import with_ctes_inlined
 
 # The beginnings of the names of logical plan nodes that have a state store when all their inputs are streams.
 _STATEFUL = ("Aggregate", "Deduplicate", "Distinct", "Join", "GlobalLimit", "FlatMapGroups", "TransformWithState")
@@ -13,7 +14,8 @@ _STATEFUL = ("Aggregate", "Deduplicate", "Distinct", "Join", "GlobalLimit", "Fla
 
 def stream_sources(frame: DataFrame) -> list[tuple[str, dict[str, str]]]:
     """Each streaming source's format and options, with names in lower case. A table's location is its `path`."""
-    leaves = jvm.items(jvm.analyzed(frame).collectLeaves())
+    plan = jvm.analyzed(frame)
+    leaves = jvm.items((with_ctes_inlined(plan) if jvm.contains(plan, "CTE") else plan).collectLeaves())
     return [_source(leaf) for leaf in leaves if leaf.isStreaming()]
 
 

@@ -1,6 +1,7 @@
 """What a query's analyzed plan says about reading its input again, for any source."""
 
 import os
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,8 @@ from pyspark.sql.streaming.stateful_processor import StatefulProcessor
 from pipelines.admin.replay_checks import changed_joins, shape_of
 from pipelines.delivery.writer import Writer
 from pipelines.plan.replay import Cause, JoinedTable
+from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
+from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.lineage import replay_verdict
 from pipelines.scripts.compiler.replay_differences import replay_causes
 
@@ -107,6 +110,22 @@ def test_a_rate_limit_counts_only_with_a_watermark_that_drops_rows(session):
     windows = SHAPES["a watermark"][0](rows)
     found = [replay_causes(*each) for each in ((timed(rows), "append"), (windows, "complete"), (windows, "append"))]
     assert [(), (), (Cause.RATE_LIMIT,)] == found
+
+
+def test_a_source_below_a_common_table_expression_is_found(session):
+    assert ["kafka"] == [name for name, _ in stream_sources(SHAPES["a common table expression"][0](stream(session)))]
+
+
+def test_a_filter_differs_by_its_values_and_not_by_their_order_or_a_plain_column(session):
+    def rows(second, *ids):
+        since = datetime(2026, 1, 1, second=second, tzinfo=UTC)
+        return stream(session).where((F.col("timestamp") > since) & F.col("id").isin(*ids))
+
+    first = filter_fingerprint(rows(0, 1, 2))
+    assert first == filter_fingerprint(rows(0, 2, 1).withColumn("run", F.lit("b"))) != filter_fingerprint(rows(1, 1, 2))
+    assert shape_of(found_query(rows(0, 1, 2))) == shape_of(found_query(rows(0, 2, 1)))
+    rates = session.createDataFrame([(1, 2)], "id LONG, rate LONG")
+    assert shape_of(found_query(stream(session).join(rates, "id"))).calls_python
 
 
 def found_query(frame, writer=None):

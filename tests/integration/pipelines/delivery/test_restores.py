@@ -58,6 +58,7 @@ def test_files_go_back_twice_after_the_log_was_compacted_and_purged(files):
     first = files.mark()
     files.write([3])
     second = files.mark()
+    assert (True, False) == (files.has_changed(first), files.has_changed(second))
     files.write(*([n] for n in range(4, 10)))
     assert not Path(files.path, "_spark_metadata/1").exists()
     assert "_rollforward/removed" in files.check(second)
@@ -148,7 +149,9 @@ def test_a_killed_restore_of_delta_commits_once_and_keeps_the_tables_definition(
     name = f"delta.`{table.path}`"
     table.write([5, 7])
     mark = table.mark()
+    assert not table.has_changed(mark)
     table.write([13])
+    assert table.has_changed(mark)
     table.session.sql(f"OPTIMIZE {name}")
     table.backfill(8)
     table.session.sql(f"ALTER TABLE {name} ADD COLUMN extra int")

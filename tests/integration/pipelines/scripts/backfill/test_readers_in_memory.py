@@ -63,14 +63,16 @@ def test_a_wrong_row_in_the_last_slice_keeps_the_first_and_the_state_unchanged(s
     assert (2, 1, 1, 6) == (done.added, done.removed, done.state, sums.slices)
 
 
-def test_a_function_is_not_called_while_a_table_that_it_writes_has_a_reader(session):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_function_is_not_called_while_a_table_that_it_writes_has_a_reader(session, is_replaced):
     calls, table = [], "file:///lake/orders"
     writer = Writer("foreachBatch", function=lambda rows, _: calls.append(rows.count()))
     script = MemoryScript(orders(session), writer, idempotent=("q",))
     script.run([order(1, 0)])
-    stored = (replace(script._query.planned.record, outputs=(table,)),)
+    stored = (replace(script._query.planned.record, outputs=() if is_replaced else (table,)),)
     script._query = replace(script._query, script=replace(script._query.script, queries=stored))
-    script.around = replace(script.around, pipelines=lambda: [reader_pipeline(table)])
+    writes = [["files", "/lake/orders", "idempotent", ""]] * is_replaced
+    script.around = replace(script.around, pipelines=lambda: [reader_pipeline(table)], known_writes=writes)
     with pytest.raises(InvalidInput, match=r"function may rewrite.*down\.silver"):
         script.backfill(*ALL)
     assert [] == calls
