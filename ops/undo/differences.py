@@ -20,7 +20,6 @@ from pipelines.scripts.deployment.lineage import deployed_queries, records_of, s
 
 _UNJUDGED = "its script starts it after the first wait, and no driver of this release has yet seen its plan"
 _UNCHECKED = "it joins the Delta table {}, which cannot be checked because the script starts it after its first wait"
-_OTHER_FILTER = "its script computes another filter than in its last run, as one does with the time of its start"
 _UNKNOWN_JOINS = "it may join {}, which this rewind cuts back; its next start records what it joins"
 
 
@@ -32,8 +31,7 @@ def judged(script: ScriptProcess, record: QueryRecord, since_ms: int) -> tuple[R
     if (verdict := script.call(record.name, judged_again)) is not None:
         changed = script.call(record.name, changed_joins, since_ms) if verdict.joins else []
         reasons = [f"the Delta table {each}, which it joins, has had rows changed since the point" for each in changed]
-        if record.verdict is not None and record.verdict.filters != verdict.filters:
-            reasons.append(_OTHER_FILTER)
+        verdict = verdict.after(record.verdict)
     elif (verdict := record.verdict) is not None:
         reasons = [_UNCHECKED.format(each.location) for each in verdict.joins if each.is_delta]
     else:

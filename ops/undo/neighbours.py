@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from ops.actions.script_process import ScriptProcess
 from ops.undo.revert import RevertPlan
-from pipelines.plan.replacement import UNCHANGED
+from pipelines.plan.replacement import CHANGED
+from pipelines.plan.sink import SQL_SINK
 from pipelines.scripts.deployment.lineage import started_queries
 from statestore.errors import InvalidInput
 
@@ -23,13 +24,13 @@ def require_neighbours_unchanged(
     Returns notices about the queries whose functions it may change. It runs each script once, and ends its process.
     """
     if revert.row.script is None:
-        others = (each for each in revert.changes if each.query not in rewound)
-        _require_none(revert, [each.query for each in others if each.change != UNCHANGED])
+        changed = (each for each in revert.changes if each.change == CHANGED and each.stages[0].kind != SQL_SINK)
+        _require_none(revert, [each.query for each in changed if each.query not in rewound])
         return []
     before, after = _shapes(deployed, rewound), _shapes(reverted, rewound)
-    _require_none(
-        revert, [name for name in before | after if before.get(name) is None or before[name] != after.get(name)]
-    )
+    # A query that the revert removes or brings back is left as it is, as by a rewind of all.
+    after = {name: shape for name, shape in after.items() if name in before}
+    _require_none(revert, [name for name, shape in after.items() if shape is None or shape != before[name]])
     functions = ", ".join(name for name, shape in after.items() if shape is not None and shape.calls_python)
     notice = f"the revert may change the Python functions or data of {functions} too, and the rows that those have written stay"
     return [notice] if functions else []

@@ -80,7 +80,7 @@ class OwedBackfill(NamedTuple):
 
     def warning(self, query: str) -> StandingWarning:
         """The warning that stands until it has run."""
-        text = f"A rewind has undone a backfill of {query}, or left rows that it wrote with the undone code."
+        text = f"A backfill of {query} has to run again, once the query has caught up after its rewind."
         return StandingWarning(query, OWED_BACKFILL, text, *self)
 
 

@@ -17,10 +17,13 @@ from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.lineage import replay_verdict
 
+# How many rows of a DataFrame that the script has made from a list are compared.
+_ROWS_MAX = 10_000
+
 
 @dataclass(frozen=True)
 class QueryShape:
-    """A hash of a query's sources, plan and sink. It does not cover its Python functions, or rows from Python."""
+    """A hash of a query's sources, plan and sink. It leaves out its Python functions, and later rows of a large list."""
 
     fingerprint: str
     calls_python: bool
@@ -66,6 +69,8 @@ def shape_of(found: FoundQuery) -> QueryShape | None:
     sink = [describe_sink(writer), writer.output_mode, sorted(writer.options.items())]
     sources = [[name, sorted(options.items())] for name, options in stream_sources(found.frame)]
     joined = [each.paths for each in static_tables(plan)]
-    has_python_rows = any(jvm.kind(leaf) == "LogicalRDD" for leaf in jvm.items(plan.collectLeaves()))
-    calls_python = writer.function is not None or jvm.contains(plan, "PYTHON_UDF") or has_python_rows
-    return QueryShape(fingerprint_of([sources, joined, plan_text(plan), sink]), calls_python)
+    made = (leaf for leaf in jvm.items(plan.collectLeaves()) if jvm.kind(leaf) == "LogicalRDD")
+    rows = [sorted(map(repr, jvm.frame_of(found.session, leaf).take(_ROWS_MAX))) for leaf in made]
+    has_more_rows = any(len(each) == _ROWS_MAX for each in rows)
+    calls_python = writer.function is not None or jvm.contains(plan, "PYTHON_UDF") or has_more_rows
+    return QueryShape(fingerprint_of([sources, joined, rows, plan_text(plan), sink]), calls_python)

@@ -213,6 +213,8 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
 def _unseen(query: dict[str, Any]) -> dict[str, Any]:
     """The record of a query that the newest deploy has not seen, and of which it therefore expects nothing."""
     record = {field: value for field, value in query.items() if field != "locations"}
+    if "replay" in record:
+        record["replay"] = {**record["replay"], "filters": ""}
     return record | {"calls": {}} if has_calls(query) else record
 
 

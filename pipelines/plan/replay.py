@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ class Cause(StrEnum):
 
     CLOCK = "clock"
     STATIC_CLOCK = "static-clock"
+    CHANGING_FILTER = "changing-filter"
     TIMERS = "timers"
     LIMIT = "limit"
     EXPIRING_DUPLICATES = "expiring-duplicates"
@@ -28,6 +29,7 @@ class Cause(StrEnum):
 _TEXTS = {
     Cause.CLOCK: "which rows the query gives depends on the current time or on random values",
     Cause.STATIC_CLOCK: "which static rows the query joins depends on the current time or on random values",
+    Cause.CHANGING_FILTER: "the script computes another filter in each run, as it does with the time of its start",
     Cause.TIMERS: "the timers of a stateful processor would fire at other records than they did",
     Cause.LIMIT: "the query's limit depends on the order in which records arrived",
     Cause.EXPIRING_DUPLICATES: "dropDuplicatesWithinWatermark keeps other rows when records arrive at another pace",
@@ -52,7 +54,7 @@ class ReplayVerdict:
     """What one query allows, as its plan shows.
 
     can_remove_rows: a rewind can restore its sink.
-    filters: a hash of the values in its conditions. If two runs of one script differ in it, Python has computed one anew.
+    filters: a hash of the values in its conditions; empty if it has none, or if the hash is of other code.
     """
 
     causes: tuple[Cause, ...] = ()
@@ -69,6 +71,13 @@ class ReplayVerdict:
     def against_rewinds(self) -> tuple[Cause, ...]:
         """The causes for which every rewind needs `--allow-differences`."""
         return tuple(each for each in self.causes if each in _OF_REWINDS)
+
+    def after(self, earlier: ReplayVerdict | None) -> ReplayVerdict:
+        """This verdict, with what a comparison with that of an `earlier` run of the same code shows."""
+        if earlier is None or not earlier.filters:
+            return self
+        is_changing = earlier.filters != self.filters or Cause.CHANGING_FILTER in earlier.causes
+        return replace(self, causes=(*self.causes, Cause.CHANGING_FILTER)) if is_changing else self
 
     def to_json(self) -> dict[str, Any]:
         joins = [list(each) for each in self.joins]

@@ -88,7 +88,10 @@ class ScriptQuery:
     @property
     def verdict(self) -> ReplayVerdict:
         """What can differ when the query, as this run has built it, reads its input again."""
-        return ReplayVerdict(replay_causes(self.frame, self.planned.writer.output_mode))
+        causes, stored = replay_causes(self.frame, self.planned.writer.output_mode), self.planned.record.verdict
+        # Only a comparison of two runs shows this one.
+        is_changing = stored is not None and Cause.CHANGING_FILTER in stored.causes
+        return ReplayVerdict((*causes, Cause.CHANGING_FILTER) if is_changing else causes)
 
     @property
     def upsert_key(self) -> tuple[str, ...] | None:

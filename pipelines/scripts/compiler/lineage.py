@@ -57,7 +57,7 @@ def with_lineage(
         change_options=tuple(dict.fromkeys(tables)),
         outputs=(masked(output),) if output else (),
         rewind_obstacle=rewind_obstacle(frame, writer, settings) if record.engine == SPARK else "",
-        replay=_stored_verdict(frame, writer, masked),
+        replay=_stored_verdict(record, frame, writer, masked),
     )
 
 
@@ -74,9 +74,11 @@ def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str
     return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), can_remove_rows, filter_fingerprint(frame))
 
 
-def _stored_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str]) -> dict[str, Any]:
+def _stored_verdict(
+    record: QueryRecord, frame: DataFrame, writer: Writer, masked: Callable[[str], str]
+) -> dict[str, Any]:
     try:
-        return replay_verdict(frame, writer, masked).to_json()
+        return replay_verdict(frame, writer, masked).after(record.verdict).to_json()
     except CALL_ERRORS as error:
         # That must not keep the query from running. A repair asks again, and then fails.
         log.warning("cannot tell what a replay of the query would give", kind=type(error).__name__)

@@ -45,8 +45,12 @@ class Shop(ScriptWorld):
     def row(self):
         return self.registry.pipeline(self.name)
 
-    def deploy_sql(self, totals="", ms=HOUR_MS):
-        deploy(SQL.format(topic=self.name, totals=totals, ms=ms), self.name, *self.target[:2], replaces=True)
+    def deploy_sql(self, totals=""):
+        # The bad revision also adds a query, which its revert removes.
+        added = "CREATE STREAM extra AS SELECT amount FROM sales;" if totals else ""
+        deploy(
+            SQL.format(topic=self.name, totals=totals, ms=HOUR_MS) + added, self.name, *self.target[:2], replaces=True
+        )
 
     def sell(self, *amounts):
         self.send(*(json.dumps({"shop": "a", "amount": amount}) for amount in amounts))

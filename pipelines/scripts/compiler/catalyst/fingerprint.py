@@ -10,6 +10,7 @@ from pyspark.sql import DataFrame
 from pipelines.plan.stage import fingerprint_of
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.keys import EXPRESSION_ID, streaming_nodes
+from pipelines.scripts.compiler.catalyst.static_tables import static_text
 
 _SEEDED = re.compile(r"\b(uuid|randn?|randstr|uniform)\(([^()]*, )?[^(),]*\)")
 _LITERAL = re.compile(r"'((?:[^'\\]|\\.)*)'|\b(\d+(?:\.\d+)?(?:E\d+)?)")
@@ -34,12 +35,11 @@ def plan_text(plan: jvm.Plan) -> list[str]:
     """Each node of an analyzed plan with all its arguments and literals, without ids and random seeds.
 
     Unlike `query_fingerprint`, it may differ for the same query, such as one with its start time as a literal. Of a
-    source it has only the columns.
+    streaming source it has only the columns.
     """
     children = [*jvm.items(plan.children()), *jvm.items(plan.subqueries())]
     shown = plan.argString(_ALL_FIELDS) if children else plan.schema().catalogString()
-    if jvm.kind(plan) == "LocalRelation":
-        shown += plan.data().mkString()
+    shown += "" if children else static_text(plan)
     shown = _IN_LIST.sub(lambda found: ",".join(sorted(found[0].split(","))), shown)
     own = _SEEDED.sub(r"\1(\2)", _IN_PLAN_TEXT.sub("", EXPRESSION_ID.sub("", shown)))
     return [f"{jvm.kind(plan)} {own}", *(line for child in children for line in plan_text(child))]

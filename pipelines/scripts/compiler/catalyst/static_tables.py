@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,6 +29,21 @@ def static_tables(plan: Plan) -> list[StaticTable]:
     leaves = (leaf for each in plans for leaf in jvm.items(each.collectLeaves()))
     found = (_table_of(leaf) for leaf in leaves if not leaf.isStreaming() and jvm.kind(leaf) not in _IN_CODE)
     return [each for each in found if each is not None]
+
+
+def static_text(leaf: Plan) -> str:
+    """What identifies the rows of a static leaf, besides its paths. It may hold secrets."""
+    kind = jvm.kind(leaf)
+    if kind == "LocalRelation":
+        return str(leaf.data().mkString())
+    if kind != "LogicalRelation" or leaf.isStreaming():
+        return ""
+    if jvm.is_instance(leaf.relation(), "execution.datasources.jdbc.JDBCRelation"):
+        options = leaf.relation().jdbcOptions()
+        # Spark gives a query a numbered alias.
+        return f"{options.url()} {re.sub(r'SPARK_GEN_SUBQ_[0-9]+', '', options.tableOrQuery())}"
+    # A fixed version of a Delta table.
+    return "" if _table_of(leaf) is not None else str(leaf.relation().location().toString())
 
 
 def _table_of(leaf: Plan) -> StaticTable | None:

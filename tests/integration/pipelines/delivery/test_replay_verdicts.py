@@ -11,10 +11,13 @@ from pyspark.sql.streaming.stateful_processor import StatefulProcessor
 from pipelines.admin.replay_checks import changed_joins, shape_of
 from pipelines.delivery.writer import Writer
 from pipelines.plan.replay import Cause, JoinedTable
+from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
-from pipelines.scripts.compiler.lineage import replay_verdict
+from pipelines.scripts.compiler.catalyst.static_tables import static_text
+from pipelines.scripts.compiler.lineage import replay_verdict, with_lineage
 from pipelines.scripts.compiler.replay_differences import replay_causes
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord
 
 RECENT = "timestamp > current_timestamp() - INTERVAL 60 SECONDS"
 
@@ -124,8 +127,26 @@ def test_a_filter_differs_by_its_values_and_not_by_their_order_or_a_plain_column
     first = filter_fingerprint(rows(0, 1, 2))
     assert first == filter_fingerprint(rows(0, 2, 1).withColumn("run", F.lit("b"))) != filter_fingerprint(rows(1, 1, 2))
     assert shape_of(found_query(rows(0, 1, 2))) == shape_of(found_query(rows(0, 2, 1)))
-    rates = session.createDataFrame([(1, 2)], "id LONG, rate LONG")
-    assert shape_of(found_query(stream(session).join(rates, "id"))).calls_python
+
+
+@pytest.mark.parametrize("is_sql", [False, True])
+def test_a_shape_changes_with_the_rows_of_a_table_in_the_code(session, is_sql):
+    def shape(rate):
+        listed = session.createDataFrame([(1, rate)], "id LONG, rate LONG")
+        rates = session.sql(f"SELECT * FROM VALUES (1, {rate}) AS rates(id, rate)") if is_sql else listed
+        return shape_of(found_query(stream(session).join(rates, "id")))
+
+    assert shape(2) == shape(2) != shape(200)
+
+
+def test_a_second_run_with_another_cutoff_marks_the_query_for_good(session, settings):
+    def run(record, since):
+        rows = stream(session).where(f"id > {since}")
+        return with_lineage(record, rows, Writer("console"), settings, str)
+
+    first = run(QueryRecord("q", SPARK, "", "", "", "", ""), 1)
+    assert () == run(first, 1).verdict.causes
+    assert (Cause.CHANGING_FILTER,) == run(run(first, 2), 2).verdict.against_backfills
 
 
 def found_query(frame, writer=None):
@@ -149,6 +170,7 @@ def test_joined_tables_are_located_and_a_change_of_deltas_rows_is_found(session,
     assert (JoinedTable(f"file://{lake}", True),) == joins(in_subquery)
     assert () == joins(stream(session).join(fixed, "id").join(session.range(3), "id"))
 
+    assert "version=0" in static_text(jvm.analyzed(fixed))
     assert [f"file:{lake}"] == changed_joins(found_query(joined), 0)
     os.utime(f"{lake}/_delta_log/{0:020}.json", (1000, 1000))
     point_ms = 2_000_000
