@@ -1,16 +1,16 @@
-"""The deployed queries that stream from a backfill's sink, and what happens to them if it removes or rewrites rows."""
+"""The deployed queries that stream from a backfill's sink or join it, and what happens to them if it removes or rewrites rows."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.scripts.deployment.definition import CHANGE_FEED, IGNORE_CHANGES, SKIP_CHANGES
-from pipelines.scripts.deployment.lineage import overlaps, stream_readers
+from pipelines.scripts.deployment.lineage import overlaps, stream_readers, table_joiners
 from statestore.errors import InvalidInput
 
-_UNREPORTED = "unreported"
+_UNREPORTED, _JOINS = "unreported", "joins"
 _EFFECTS = {
     "": "stops at the change, or keeps the old rows and gets others twice, until it starts with a new checkpoint",
     SKIP_CHANGES: f"misses the correction, because it sets {SKIP_CHANGES}",
@@ -25,7 +25,7 @@ _EFFECTS = {
 
 @dataclass(frozen=True)
 class Reader:
-    """The query `name`, as "pipeline.query", streams from a sink. `option` is the one by which it takes changed rows."""
+    """The query `name`, as "pipeline.query", reads a sink. `option` says how it takes changed rows."""
 
     name: str
     option: str
@@ -43,16 +43,20 @@ class Reader:
     @property
     def effect(self) -> str:
         """A sentence that says what happens to it when rows are removed or rewritten."""
+        if self.option == _JOINS:
+            return f"{self.name} joins the sink, and keeps the rows that it has joined with the old ones."
         return f"{self.name} streams from the sink, and {_EFFECTS[self.option]}."
 
 
-def readers_of(rows: Iterable[PipelineDefinition], location: str, *, is_delta: bool) -> Iterator[Reader]:
+def readers_of(rows: Sequence[PipelineDefinition], location: str, *, is_delta: bool) -> Iterator[Reader]:
     """The readers of the sink at `location`. A query that reads it with different options is listed for each."""
     for query in stream_readers(rows, location) if location else ():
         reported = [option for table, option in query.record.change_options if overlaps(table, location)]
         # A stream from files has no option that could help it.
         for option in dict.fromkeys(reported or [_UNREPORTED if is_delta else ""]):
             yield Reader(query.name, option)
+    for query in table_joiners(rows, location) if location else ():
+        yield Reader(query.name, _JOINS)
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,7 @@ from pipelines.metastore.schedules import parse_schedule, schedule_of, with_sche
 from pipelines.metastore.validate import DESIRED, PIPELINE
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.periods import HOUR_MS
+from pipelines.plan.replay import JoinedTable, ReplayVerdict
 from pipelines.plan.stage import stage_of
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
@@ -203,3 +204,11 @@ def test_a_scheduled_run_passes_on_its_own_names_and_those_of_the_schedule(world
     done = scheduled_backfill.execute_in_process(config, instance=instance)
     assert [("bronze", False, ("up.bronze", "down.silver"))] == driver.asked
     assert any("dropped.gold, which is not deployed" in each.user_message for each in instance.all_logs(done.run_id))
+
+
+def test_a_query_that_joins_the_sink_gets_a_warning_and_blocks_nothing():
+    verdict = ReplayVerdict(joins=(JoinedTable(BRONZE, True),))
+    joiner = definition_of("down", script_body("gold", replay=verdict.to_json()), None)
+    readers = SinkReaders(list(readers_of([joiner], BRONZE, is_delta=True)))
+    assert [] == readers.protected
+    assert "down.gold joins the sink, and keeps the rows" in readers.warnings("Rows change.")[0]
