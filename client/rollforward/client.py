@@ -167,7 +167,7 @@ class Client:
         wait: bool = True,
     ) -> Operation:
         """Recompute the results from `start` up to `end`, as `rollforward backfill` does. Naive times are in UTC."""
-        request = {
+        request: dict[str, Any] = {
             "kind": "backfill",
             "start": start.isoformat(),
             "end": end.isoformat(),

@@ -59,7 +59,8 @@ def check_sink(
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
     location, text = checked
     # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
-    if stream_readers(definitions_with(registry, script.row), location) and script.call(query, has_changed_since, mark):
+    has_readers = bool(stream_readers(definitions_with(registry, script.row), location))
+    if has_readers and script.call(query, has_changed_since, mark):
         require_no_stream(registry, script.row, query, location)
     return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
 
