@@ -5,6 +5,7 @@
     make bench BENCH='--workload script-window --system rollforward-script --run-seconds 20 --docs /tmp/trial'
     make bench BENCH='--workload tumbling --system rollforward --set tasks=8'
     make bench BENCH='--workload latency restart'
+    make bench BENCH='--workload lakehouse'
     make bench BENCH_PARTITIONS=96 BENCH='--workload latency --round-trip-ms 20'
     make bench BENCH='--workload soak --minutes 60'
     make bench BENCH='--tables'                                    tables and charts again from the saved results
@@ -61,9 +62,13 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--run-seconds", type=float, help="after which a throughput run is stopped; default: 60")
     parser.add_argument("--rate", type=int, help="records/s for latency or light, and soak; default: 200 and 20,000")
     parser.add_argument(
-        "--seconds", type=int, default=60, help="of input in latency and light, and of measuring in idle"
+        "--seconds",
+        type=int,
+        help="of input in latency, light and lakehouse, or of idling; default: 60, 150 in lakehouse",
     )
-    parser.add_argument("--warm-up", type=float, metavar="SECONDS", help="in latency; default: a third of --seconds")
+    parser.add_argument(
+        "--warm-up", type=float, metavar="SECONDS", help="in latency and lakehouse; default: a third of --seconds"
+    )
     parser.add_argument("--commit-interval", type=float, metavar="SECONDS", help="of Kafka Streams, in a scenario")
     parser.add_argument("--label", default="", help="added to the systems' names, as for the runs of another release")
     parser.add_argument("--state-keys", type=int, default=10_000_000, help="keys in restart and large-state")
@@ -157,12 +162,13 @@ def run_one(
     if name in SCENARIOS:
         asked = Options(
             options.rate,
-            options.seconds,
+            options.seconds or SCENARIOS[name].seconds,
             options.state_keys,
             options.minutes,
             options.pipelines,
             options.warm_up,
             options.commit_interval,
+            options.records,
         )
         return SCENARIOS[name].run(broker, kind, folder, asked), SCENARIOS[name].units
     run_s = options.run_seconds or ALL[name].run_s

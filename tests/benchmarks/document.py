@@ -48,6 +48,10 @@ DETAILS = {
 HEADINGS = {
     "p50_ms": "median",
     "p99_ms": "99th percentile",
+    "p50_s": "median latency to gold",
+    "p99_s": "99th percentile",
+    "gold_commits": "gold's commits behind these",
+    "backlog_per_s": "backlog through to gold",
     "cpu_percent_of_a_core": "CPU, share of one core",
     "cpu_per_batch_ms": "CPU per batch",
     "cpu_cores": "CPU",
@@ -87,6 +91,7 @@ def update(docs: Path) -> str:
         *comparison_section(rows, "The same script on Spark and here", SCRIPTS, SPARK, "Spark"),
         *comparison_section(rows, "SQL beside Kafka Streams", WORKLOADS, STREAMS, "Kafka Streams"),
         *(f"![{title}](images/{file})" for title, file in images),
+        *lakehouse_section(rows),
         *remote_section(rows),
         *large_state_section(rows),
         *light_section(rows),
@@ -120,6 +125,17 @@ def comparison_section(
             lines.append([workload.what, *rates, *cells, shown(value_of(rows, name, pair[0], "memory_mb"))])
     heads = ["steady records/s", "Rollforward", peer, *COMPARED.values(), "Rollforward's peak (MiB)"]
     return [f"## {title}", table(heads, lines)] if lines else []
+
+
+def lakehouse_section(rows: Sequence[Row]) -> list[str]:
+    """One table of the lakehouse job, with Rollforward's ratios to default and to tuned Spark. Empty if it has not run."""
+    measured, peers, lines = systems(rows, "lakehouse"), ("spark", "spark-tuned"), []
+    for metric, unit in SCENARIOS["lakehouse"].units.items():
+        values = [value_of(rows, "lakehouse", system, metric) for system in measured]
+        ratios = [ratio_of(rows, "lakehouse", (report.OUR_SCRIPT, peer), metric) for peer in peers]
+        lines.append([f"{heading(metric)} ({unit})", *map(shown, [*values, *ratios])])
+    heads = ["", *measured, *(f"ratio to {peer}" for peer in peers)]
+    return ["## A lakehouse job", table(heads, lines)] if measured else []
 
 
 def remote_section(rows: Sequence[Row]) -> list[str]:
@@ -175,7 +191,7 @@ def scenario_sections(rows: Sequence[Row]) -> list[str]:
     """One section for each scenario that has results. Those of `make bench-recovery` have the keys in their names."""
     rows = [row for row in rows if not row["system"].endswith(RELEASE)]
     restores = (row["workload"] for row in rows if row["workload"].startswith("recover-"))
-    shown_elsewhere = (*LARGE_STATE, "connections")
+    shown_elsewhere = (*LARGE_STATE, "connections", "lakehouse")
     titles = {name: scenario.what for name, scenario in SCENARIOS.items() if name not in shown_elsewhere}
     titles |= dict.fromkeys(restores, "restore a query's stores to an empty disk")
     found = []

@@ -11,6 +11,7 @@ from tests.benchmarks.workloads import ALL, BUILT_IN_SCRIPTS, GROUPS
 
 SPARK, STREAMS = (OUR_SCRIPT, "spark"), (OURS, "kafka-streams")
 _SPARK_S3 = (OUR_SCRIPT, "spark-s3")
+_TUNED = (OUR_SCRIPT, "spark-tuned")
 _TRANSACTIONAL = (OURS, "kafka-streams-transactional")
 Measure = Callable[[Sequence[Row], str], float | None]
 
@@ -125,6 +126,9 @@ GOALS = (
     below("SQL: median latency ÷ Kafka Streams'", _LATENCY, STREAMS, "p50_ms", 1),
     below("script: median latency (ms)", _LATENCY, (OUR_SCRIPT,), "p50_ms", 400),
     below("script: median latency ÷ Spark's", _LATENCY, SPARK, "p50_ms", 1),
+    below("lakehouse: median latency ÷ default Spark's", ("lakehouse",), SPARK, "p50_s", 1 / 8),
+    below("lakehouse: median latency ÷ tuned Spark's", ("lakehouse",), _TUNED, "p50_s", 1 / 2),
+    ahead("lakehouse: the backlog's rate ÷ default Spark's", ("lakehouse",), SPARK, "backlog_per_s", 3),
     below("SQL: CPU at 200 records/s (% of one core)", _LATENCY, (OURS,), "cpu_percent_of_a_core", 20),
     below("thirty light pipelines: CPU (cores)", _LIGHT, (OURS,), "cpu_cores", 1.5, _THIRTY),
     below("thirty light pipelines: memory (MiB)", _LIGHT, (OURS,), "pss_mb", 6_144, _THIRTY),

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable
 
+from tests.benchmarks import orders
 from tests.benchmarks.remote import with_s3
-from tests.benchmarks.scenarios import connections, idle, large_state, latency, light, nothing, restart, soak
+from tests.benchmarks.scenarios import connections, idle, lakehouse, large_state, latency, light, nothing, restart, soak
 from tests.benchmarks.scenarios.base import Options, Scenario
 
 _OURS = ("rollforward",)
@@ -66,6 +67,17 @@ SCENARIOS: dict[str, Scenario] = {
         ),
         _large_state("large-state-tenth", lambda options: options.state_keys // 10),
         _large_state("large-state", lambda options: options.state_keys),
+        Scenario(
+            "lakehouse",
+            "Kafka to bronze, silver and gold in Delta",
+            (*_SCRIPTS, "spark-tuned"),
+            lakehouse.UNITS,
+            lakehouse.measure,
+            keys=lakehouse.backlog,
+            workload=lakehouse.WORKLOAD,
+            seconds=lakehouse.SECONDS,
+            fill=orders.ORDERS.fill,
+        ),
         Scenario("soak", "memory under steady input", ("rollforward-script",), soak.UNITS, soak.measure),
     )
 }

@@ -41,6 +41,7 @@ class Options:
     pipelines: int = 30
     warm_up_s: float | None = None
     commit_interval_s: float | None = None
+    records: int | None = None
 
 
 def fill_every_key_once(bootstrap: str, topic: str, keys: int) -> None:
@@ -56,6 +57,7 @@ class Scenario:
 
     `interval_s` is the commit interval of Kafka Streams, and `spark_conf` has further properties of stock Spark.
     `servers` runs what else the run needs in a new folder, and gives the broker with the settings for that.
+    `seconds` is the default of `--seconds`.
     """
 
     name: str
@@ -65,6 +67,7 @@ class Scenario:
     measure: Callable[[System, Options], Figures]
     keys: Callable[[Options], int] = lambda options: 10_000
     workload: Workload = TOTALS
+    seconds: int = 60
     interval_s: float = 1.0
     spark_conf: Mapping[str, str] = field(default_factory=dict)
     fill: Callable[[str, str, int], None] = fill_every_key_once

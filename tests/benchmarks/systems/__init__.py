@@ -7,6 +7,7 @@ from tests.benchmarks.systems.rollforward import Rollforward, RollforwardHalfCpu
 from tests.benchmarks.systems.script import RollforwardScript
 from tests.benchmarks.systems.spark import Spark
 from tests.benchmarks.systems.spark_s3 import SparkOnS3
+from tests.benchmarks.systems.spark_tuned import TunedSpark
 
 SYSTEMS: dict[str, type[System]] = {
     system.name: system
@@ -19,6 +20,7 @@ SYSTEMS: dict[str, type[System]] = {
         RollforwardScript,
         Spark,
         SparkOnS3,
+        TunedSpark,
     )
 }
 

@@ -1,0 +1,19 @@
+"""Stock Spark with the best settings that we know for a lakehouse job on two cores."""
+
+from __future__ import annotations
+
+from tests.benchmarks.systems.spark import Spark
+
+TUNING = {
+    "spark.sql.shuffle.partitions": "2",
+    "spark.databricks.delta.snapshotPartitions": "1",
+}
+
+
+class TunedSpark(Spark):
+    """For a script that sets none of these properties itself."""
+
+    name = "spark-tuned"
+
+    def conf(self) -> dict[str, str]:
+        return TUNING | super().conf()
