@@ -43,7 +43,7 @@ _COMPUTING = {
     *("tasks", "store_servers", "store_server_memory_bytes", "store_mechanism", "uncommitted_bytes_max"),
     *("max_records_per_batch", "max_bytes_per_batch", "target_batch_s", "catch_up_batch_s", "exactly_once_writes"),
     *("small_batch_records", "small_batch_bytes", "small_batch_tasks", "script_on_late", "store_cache_disk_bytes"),
-    *("answer_timeout_s", "request_timeout_s", "transaction_timeout_s", "tasks_in_driver"),
+    *("answer_timeout_s", "request_timeout_s", "transaction_timeout_s", "tasks_in_driver", "spark_tuning"),
 }
 # The source cluster may take larger records than a broker does by default.
 _BROKER_SETTINGS = {"message.max.bytes": str(32 * 1024 * 1024)}

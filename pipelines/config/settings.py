@@ -192,6 +192,11 @@ class Settings(BaseSettings):
         description="Spark properties that override Rollforward's. Do not change adaptive execution, ANSI mode, the "
         "session time zone or the number of task failures.",
     )
+    spark_tuning: bool = Field(
+        True,
+        description="Whether a script's new state partitions on Spark, and Delta's snapshot partitions, are sized to "
+        "Spark's cores. A value that you have set always stays.",
+    )
     spark_driver_host: str = Field(
         "127.0.0.1", description="Address at which the workers of a Spark cluster reach the driver."
     )

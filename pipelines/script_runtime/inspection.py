@@ -57,6 +57,7 @@ from pipelines.scripts.compiler.lake import engine_steps
 from pipelines.scripts.compiler.lineage import with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner
 from pipelines.scripts.compiler.task_counts import idle_core_notices
+from pipelines.scripts.compiler.tuning import delta_notices, state_notices
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, Inspection, Packages, Request, Script
@@ -313,6 +314,10 @@ class Inspector:
             self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
             planned = self._judged(script, frame, self._with_locations(frame, planned))
             self._notices += temporary_notices(frame.sparkSession, planned, self._settings)
+            self._notices += state_notices(frame, planned, script, self._settings)
+            if not self._planned:
+                given = {*self._context.asked, *self._settings.spark_conf}
+                self._notices += delta_notices(frame.sparkSession, given, self._settings)
         self._import.add(script, frame, planned)
         self._planned.append(planned)
         self._cores = frame.sparkSession.sparkContext.defaultParallelism

@@ -1,4 +1,4 @@
-"""The Spark sessions of a script: the script's own, with Spark's defaults, and the one that runs its queries' jobs."""
+"""The Spark sessions of a script: the script's own, with Spark's dialect, and the one that runs its queries' jobs."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster, with_cluster_defaults
 from pipelines.spark.downloads import download
 from pipelines.spark.frames import cloned
+from pipelines.spark.tuning import with_tuning
 
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.script_runtime.hosting.worker_daemon"}
 _JAVA_SCHEMES = ("http:", "https:", "ftp:", "file:", "jar:")
@@ -42,7 +43,7 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], opti
         paths[paths.index(url)] = str(copy)
     if is_cluster(settings):
         conf.set("spark.jars", ",".join(paths))
-    return with_cluster_defaults(conf, settings)
+    return with_tuning(with_cluster_defaults(conf, settings), settings)
 
 
 def job_session(session: SparkSession) -> SparkSession:

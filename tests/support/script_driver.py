@@ -34,7 +34,7 @@ class ScriptPipeline:
         self._exits.enter_context(closing(self._services.servers)).launch()
         Admin(settings.kafka_config()).create(name, partitions=1, settings={})
         self._producer = Producer({"bootstrap.servers": settings.bootstrap_servers})
-        execute(deploy_job(name, Job(Script("job.py", "0" * 64, tasks=1, **fields).to_json(), ())), settings)
+        execute(deploy_job(name, Job(Script("job.py", "0" * 64, **{"tasks": 1, **fields}).to_json(), ())), settings)
 
     def send(self, *values):
         for value in values:

@@ -65,12 +65,14 @@ from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.lineage import target_location, with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
 from pipelines.scripts.compiler.topic_changes import accepts_loss
+from pipelines.scripts.compiler.tuning import new_state_partitions
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.java import trigger_interval_s
 from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
 from pipelines.spark.task_log import hide_task_failures
+from pipelines.spark.tuning import with_state_partitions
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import QueryBuild
@@ -364,7 +366,13 @@ class Launcher:
         if self._ignores_intervals and "processingTime" in writer.trigger:
             native.trigger(processingTime="0 seconds")
         hide_task_failures()
-        with arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"):
+        partitions = new_state_partitions(frame, location, self._script.tasks, self._settings)
+        if partitions is not None:
+            log.info("the query's new checkpoint is sized to Spark's cores", query=name, state_partitions=partitions)
+        with (
+            arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"),
+            with_state_partitions(session, partitions),
+        ):
             if writer.table is None:
                 started = native.start()
             else:
