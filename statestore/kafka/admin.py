@@ -33,6 +33,7 @@ from statestore.kafka.connection import (
     request_with_retries,
     unavailable,
 )
+from statestore.kafka.descriptions import take_topic_id
 from statestore.kafka.faults import REJECTED, UNSUPPORTED
 from statestore.kafka.leaders import require_leaders
 from statestore.kafka.offsets import list_offsets
@@ -77,7 +78,7 @@ class Admin(AdminRequester):
             if isinstance(error, ck.KafkaException) and error.args[0].code() == ck.KafkaError.UNKNOWN_TOPIC_OR_PART:
                 continue
             about = future.result()
-            found[name] = Topic(name, str(about.topic_id), len(about.partitions))
+            found[name] = Topic(name, take_topic_id(about), len(about.partitions))
         return found
 
     def topics(self) -> dict[str, int]:
@@ -134,7 +135,9 @@ class Admin(AdminRequester):
             found = {}
             for name, future in futures.items():
                 try:
-                    found[name] = {operation.name for operation in future.result().authorized_operations or []}
+                    about = future.result()
+                    take_topic_id(about)
+                    found[name] = {operation.name for operation in about.authorized_operations or []}
                 except ck.KafkaException as raised:
                     if raised.args[0].code() not in _NOT_VISIBLE:
                         raise

@@ -18,6 +18,7 @@ from confluent_kafka.admin import AdminClient
 
 from statestore.config import KafkaConfig
 from statestore.kafka.connection import attempt_timeout_s, client_settings
+from statestore.kafka.descriptions import take_topic_id
 
 Sent = TypeVar("Sent")
 
@@ -83,8 +84,10 @@ def forget_leaders(admin: AdminClient) -> None:
 def _leaders(admin: AdminClient, config: KafkaConfig, topics: list[str]) -> dict[str, dict[int, int]]:
     """The current leaders of the topics, in one request. Those that cannot be described are left out."""
     futures = admin.describe_topics(ck.TopicCollection(topics), request_timeout=attempt_timeout_s(config))
-    return {
-        topic: {each.id: each.leader.id for each in future.result().partitions if each.leader is not None}
-        for topic, future in futures.items()
-        if future.exception() is None
-    }
+    found = {}
+    for topic, future in futures.items():
+        if future.exception() is None:
+            about = future.result()
+            take_topic_id(about)
+            found[topic] = {each.id: each.leader.id for each in about.partitions if each.leader is not None}
+    return found

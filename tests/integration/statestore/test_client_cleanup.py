@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Uuid
 
 from statestore.columnar.columns import records_of
 from statestore.config import KafkaConfig
@@ -131,3 +132,18 @@ def test_a_closed_task_is_freed(world: TaskWorld, before: int) -> None:
     world.commit({ONE: b"2"})
     world.close()
     assert task() is None
+
+
+def test_requests_that_describe_a_topic_leave_no_topic_id_behind(kafka: str, unique: str) -> None:
+    def topic_ids() -> int:
+        gc.collect()
+        return sum(type(each) is Uuid for each in gc.get_objects())
+
+    admin = Admin(KafkaConfig(kafka))
+    topic = admin.create(unique, partitions=1, settings={})
+    held = topic_ids()
+    for _ in range(TIMES):
+        assert {unique: topic} == admin.describe([unique])
+        assert {0: 0} == admin.ends(unique, partitions=1)
+        assert "READ" in admin.authorized([unique])[unique]
+    assert held == topic_ids()
