@@ -34,6 +34,7 @@ from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted
 from statestore.failpoints import reach
 from statestore.iterator import Flat
 from statestore.rocks import files, level0
+from statestore.rocks.block_cache import BlockCache
 from statestore.rocks.cursor import Cursor
 from statestore.rocks.errors import ChangedWhileOpening, LockHeld, translated
 from statestore.rocks.info_log import trim_info_log
@@ -70,7 +71,7 @@ class Database(Backend):
     ) -> None:
         self.folder = folder
         self._config = config
-        self._cache = rd.Cache(config.block_cache_bytes)
+        self._cache = BlockCache(config.block_cache_bytes)
         self._level0_files = level0.files_at_open(config, folder)
         self._write_lock = RLock()
         # Keeps drop and close from running during `flush_concurrently`. Taken after the write lock.
@@ -181,7 +182,7 @@ class Database(Backend):
             self._db.put(_SPACES, listed, self._sync_options if sync else self._write_options)
 
     def _options(self) -> rd.Options:
-        return rocks_options(self._config, self._cache, self._level0_files)
+        return rocks_options(self._config, self._cache.native, self._level0_files)
 
     @property
     def persistent(self) -> bool:
@@ -232,6 +233,7 @@ class Database(Backend):
                 with self._present:
                     self._db.drop_column_family(space)
                 reach("drop.dropped")
+                self._cache.follow_drop(space, self._families)
             except Exception as error:
                 raise translated(error, self.folder) from error
 
@@ -368,7 +370,7 @@ class Database(Backend):
         families = list(self._families)
         return {
             "memtables": sum(self.property(name, "size-all-mem-tables") for name in families),
-            "block_cache": self._cache.get_usage(),
+            "block_cache": self._cache.used_bytes,
             "table_readers": sum(self.property(name, "estimate-table-readers-mem") for name in families),
         }
 
@@ -382,7 +384,7 @@ class Database(Backend):
 
     def resize_cache(self, bytes_max: int) -> None:
         """Change the size of the block cache, and evict what no longer fits."""
-        self._cache.set_capacity(bytes_max)
+        self._cache.resize(bytes_max)
 
     def compact_at(self, level0_files: int) -> None:
         """Change the number of level 0 files at which a column family is compacted."""
@@ -442,6 +444,7 @@ class Database(Backend):
         # A database without that list is temporary or read-only.
         if self._lists_spaces:
             self._merger.start(self._families.values())
+            self._cache.follow_compactions(self._families)
             trim_info_log(self.folder)
 
     def load(self, space: str, entries: Entries) -> None:

@@ -6,13 +6,16 @@ merge-joins the requested keys with each run, newest first, and reads the misses
 A RocksDB lookup takes a few hundred nanoseconds per level, with random memory access. Here a sorted batch takes a few
 tens of nanoseconds per key. Runs hold tombstones too, so a deleted key is also a hit. When the cache is full, the
 oldest run is evicted to the file cache, which is asked before the store.
+
+A store whose keys come and go, as in deduplication, would fill the cache with tombstones however small it is. So they
+are dropped once they outnumber the store's keys.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 
 import numpy as np
 import pyarrow as pa
@@ -24,6 +27,9 @@ from statestore.server.file_cache import FileCache, Read
 # A run is merged with the next older one unless that is this many times larger. So an entry is copied only a few times,
 # not in every batch.
 _MERGE_SIZE_RATIO = 4
+# Dropping tombstones copies the whole cache, so it waits for this many, and for this share of the cached entries.
+_TOMBSTONES_MIN = 1000
+_TOMBSTONES_SHARE_MIN = 0.25
 
 
 @dataclass(frozen=True)
@@ -88,6 +94,20 @@ class EntryCache:
             newest = newest.over(_Run(keys.slice(0, 0), values.slice(0, 0)))
         self._runs.insert(0, newest)
         self._evict(self._bytes_max)
+
+    def trim_tombstones(self, stored_keys: int) -> None:
+        """Drop all tombstones, and the values that they hide, if there are more than the store has keys."""
+        tombstones = sum(run.values.null_count for run in self._runs)
+        entries = sum(len(run.keys) for run in self._runs)
+        if tombstones <= max(stored_keys, _TOMBSTONES_MIN, _TOMBSTONES_SHARE_MIN * entries):
+            return
+        whole = reduce(_Run.over, self._runs)
+        is_live = whole.values.is_valid()
+        if self._files.index_bytes:
+            # The file cache may have older values of these keys.
+            deleted = whole.keys.filter(whole.values.is_null())
+            self._files.put(deleted, pa.nulls(len(deleted), pa.binary()))
+        self._runs = [_Run(whole.keys.filter(is_live), whole.values.filter(is_live))] if is_live.true_count else []
 
     def resize(self, bytes_max: int) -> None:
         """Change the cache's size, and evict what no longer fits."""

@@ -346,6 +346,7 @@ class TaskStore:
             self._cache.clear()
         else:
             self._cache.put(written.cached)
+            self._cache.trim_tombstones(self._keys or 0)
 
     def _flush(self) -> None:
         """Free the memtable of a large batch now. RocksDB would flush it only when the next batch fills another."""

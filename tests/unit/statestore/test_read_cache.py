@@ -100,3 +100,35 @@ def test_keys_are_found_in_a_sorted_column(known: set[bytes], keys: list[bytes])
 @given(st.lists(KEYS))
 def test_ascending_keys_are_recognized(keys: list[bytes]) -> None:
     assert (sorted(set(keys)) == keys) == ascending(pa.array(keys, pa.binary()))
+
+
+def read_store(keys):
+    return pa.array([b"from the store"] * len(keys), pa.binary())
+
+
+@pytest.mark.parametrize(
+    ("stored_keys", "cached", "is_dropped"), [(1_999, 0, True), (2_000, 0, False), (0, 9_000, False)]
+)
+def test_tombstones_are_dropped_once_they_outnumber_the_keys_unless_the_cache_has_far_more(
+    stored_keys, cached, is_dropped
+):
+    cache, deleted = in_memory(1 << 20), [b"deleted %d" % number for number in range(2_000)]
+    live = [b"live", *(b"%d" % number for number in range(cached))]
+    cache.put([(column(live + deleted), column([bytes(30)] * len(live + deleted)))])
+    cache.put([(column(deleted), column([None] * len(deleted)))])
+    cache.trim_tombstones(stored_keys)
+    expected = [bytes(30), b"from the store" if is_dropped else None]
+    assert expected == cache.states(column([b"live", deleted[0]]), read_store).to_pylist()
+    assert is_dropped == (cache.bytes < 100)
+
+
+def test_a_dropped_tombstone_does_not_uncover_a_value_in_the_file_cache(tmp_path, monkeypatch):
+    monkeypatch.setattr("statestore.server.file_cache._DISK_RESERVE_SHARE", 0)
+    cache, deleted = EntryCache(100_000, FileCache(tmp_path, 1 << 30)), [b"%d" % number for number in range(2_000)]
+    live = [b"live %d" % number for number in range(4_000)]
+    cache.put([(column(live + deleted), column([bytes(100)] * 6_000))])
+    cache.put([(column(deleted), column([None] * 2_000))])
+    cache.trim_tombstones(1)
+    assert 0 == cache.bytes
+    assert [bytes(100), b"from the store"] == cache.states(column([b"live 7", b"7"]), read_store).to_pylist()
+    cache.clear()

@@ -100,3 +100,33 @@ def test_a_batch_that_fills_the_log_is_flushed_without_a_further_write(opened, t
     written = write(opened, {b"key": bytes(2_000)}, EMPTY, tmp_path)
     opened.apply(CommitRecord(0, 0, "p", {"s": ChangelogPosition("id", 1)}, {}).checkpoint(1, 1), -1, written)
     await_("a table file", lambda: any(tmp_path.glob("*.sst")))
+
+
+def test_the_caches_of_a_small_store_stay_small_while_its_keys_come_and_go(tmp_path):
+    """As in deduplication: each key is written once, scanned when it is due, and deleted."""
+    spec = TaskSpec("p", "q", 0, 1, "batches", "out", "dead", StoreSpec("s", "changelog", "id"), tmp_path)
+    rocks, digest, used = RocksConfig(), EMPTY, []
+    keys = [[b"%032d" % (batch * 500 + number) for number in range(500)] for batch in range(120)]
+    with (
+        closing(TaskDatabase(tmp_path, ["s"], rocks)) as database,
+        closing(TaskStore(spec, database, rocks, UncommittedConfig(), stream_time_ms=-1, with_digest=True)) as store,
+    ):
+        for batch, new in enumerate(keys):
+            due = keys[batch - 4] if batch >= 4 else []
+            assert due == [key for key, _ in store.entries(None, due[-1] if due else b"", Isolation.READ_COMMITTED)]
+            written = write(store, dict.fromkeys(due) | dict.fromkeys(new, bytes(20)), digest, tmp_path)
+            record = CommitRecord(batch, 0, "p", {"s": ChangelogPosition("id", 1)}, {})
+            store.apply(record.checkpoint(1, 1), -1, written)
+            digest = written.digest
+            if batch % 2:
+                database.database.flush()
+                await_("the compaction", lambda: is_compacted(database.database))
+            used.append((store._cache.bytes, store.metrics()["memory"]["block_cache"]))
+        assert [None] * 500 + [STAMP + bytes(20)] * 500 == store.read(binary(keys[-5] + keys[-4])).to_pylist()
+    # The state is 120 kB, and 3.6 MB have passed through it.
+    assert max(entries for entries, _ in used) < 400_000
+    assert max(blocks for _, blocks in used) < 1_000_000
+
+
+def is_compacted(database):
+    return not database.property("s", "compaction-pending") and not database.property("s", "num-running-compactions")
