@@ -63,8 +63,8 @@ def measure(system: System, options: Options) -> Figures:
         await_(f"gold's commit of {count} orders", has_all, system)
 
     await_gold(distinct[waiting - 1])
-    # Gold is the last table that the script creates before it starts its queries.
-    backlog_s = gold.read()[-1].time_s - gold.read()[0].time_s
+    planned_s = (system.folder / "checkpoint" / "bronze" / "offsets" / "0").stat().st_mtime
+    backlog_s = gold.read()[-1].time_s - planned_s
     tell(f"{system.name}: the backlog took {backlog_s:.1f} s")
     sent_s = _send(system, rows[waiting:], rate, memory)
     await_gold(distinct[-1])
