@@ -14,6 +14,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pipelines.config.settings import Settings
 from pipelines.delivery.base import without_secrets
 from pipelines.delivery.lake.parquet import NeedsSparkWriter
+from pipelines.delivery.lake.support import DELTA
 from pipelines.delivery.writer import Writer
 from pipelines.engine.data_errors import cause_of
 from pipelines.engine.variants import FALLBACK_BATCHES
@@ -36,6 +37,7 @@ from pipelines.scripts.compiler.stateless import (
 from pipelines.spark.cluster import is_cluster
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.frames import rebound
+from pipelines.spark.java import trigger_interval_s
 from pipelines.spark.streams import active_query
 
 log = structlog.get_logger()
@@ -46,11 +48,18 @@ class Thresholds:
     """The least numbers of offsets for which Arrow saves more than it costs.
 
     start: in all large batches so far. It pays for translating the plan and for starting the Python workers.
+    delta_commit: what a batch counts for beyond its offsets if Arrow commits it to Delta. Delta's own sink rebuilds the
+        table's state in three Spark jobs before every batch, and `DeltaAppends` does not.
     """
 
     batch: int = 40_000
     task: int = 10_000
     start: int = 400_000
+    delta_commit: int = 100_000
+
+    def is_large(self, offsets: int, tasks: int) -> bool:
+        """Whether a batch of so many offsets is worth handing to so many Python workers."""
+        return offsets >= max(self.batch, self.task * tasks)
 
 
 @dataclass(frozen=True)
@@ -88,6 +97,12 @@ class ArrowBatches:
         self._writable: dict[int, tuple[BatchSource, Translation, BatchTime]] = {}
         self._writes_from = 0
         self._fallback_batches = FALLBACK_BATCHES
+        # A query that waits for its trigger would gain too little for the workers' memory.
+        self._takes_small_batches = (
+            writer.format.lower() == DELTA
+            and not is_cluster(settings)
+            and not trigger_interval_s(frame.sparkSession, writer.trigger)
+        )
 
     def starting(self, checkpoint: str | None = None) -> AbstractContextManager[None]:
         """The block in which to start the query. Its failures are remembered in the folder `checkpoint`."""
@@ -138,14 +153,17 @@ class ArrowBatches:
         except Exception as error:
             # If the cause is the source's, Spark raises its own error next.
             self.failed("Spark computes the batch", error)
+            # A lasting cause would otherwise be reported for every batch.
+            self._takes_small_batches = False
             return plan if self._query.isActive() else None
 
     def _large_source(self, relation: Plan) -> BatchSource | None:
         """The batch's source, or None if Arrow would gain nothing or must not run."""
         known = self._translated
-        if (known and not known.hand_over and not known.whole) or (
-            size := offsets_in(relation)
-        ) < self.thresholds.batch:
+        if known and not known.hand_over and not known.whole:
+            return None
+        size = offsets_in(relation) + self._saved_by_commit()
+        if size < self.thresholds.batch:
             return None
         self._offsets += size
         if self._offsets < self.thresholds.start:
@@ -160,7 +178,15 @@ class ArrowBatches:
             self._log_once("leaving a batch to Spark", because=f"{min(changed)} has changed since the query started")
             return None
         source = BatchSource(self._frame.sparkSession, relation)
-        return source if source.ranges and size >= self.thresholds.task * len(source.ranges) else None
+        return source if source.ranges and self.thresholds.is_large(size, len(source.ranges)) else None
+
+    def _saved_by_commit(self) -> int:
+        """The offsets that the running batch counts for beyond its own, because Arrow is expected to commit it."""
+        known = self._translated
+        cannot_write = (self._is_open and self._files is None) or (known is not None and known.whole is None)
+        if not self._takes_small_batches or cannot_write or self._batch_id() < self._writes_from:
+            return 0
+        return self.thresholds.delta_commit
 
     def _batch_id(self) -> int:
         return int(str(self._frame.sparkSession.sparkContext.getLocalProperty("streaming.sql.batchId")))
@@ -192,14 +218,20 @@ class ArrowBatches:
         batch = BatchPlan(source.session, plan, known.plan if known else None)
         if known is None or not batch.has_steps_of(known.plan):
             known = self._translated = self._translate(batch)
-        if not known.hand_over and not known.whole:
+        is_large = self.thresholds.is_large(sum(each.end - each.start for each in source.ranges), len(source.ranges))
+        first = known.hand_over if is_large else None
+        if not first and not known.whole:
             return plan
         reads = "Arrow" if source.use(self._client) else "Spark"
-        self._log_once("using Arrow in large batches", reads=reads, writes="Arrow" if known.whole else "Spark")
+        self._log_once(
+            "using Arrow in large batches" if is_large else "using Arrow in small batches",
+            reads=reads,
+            writes="Arrow" if known.whole else "Spark",
+        )
         time = BatchTime(batch.processing_ms)
         if known.whole is not None:
             self._writable = {self._batch_id(): (source, known.whole, time)}
-        if (first := known.hand_over) is None:
+        if first is None:
             return plan
         rows = source.frame(
             first.columns, HandOver(first.steps, time, self._spark_settings), first.steps.aligned_schema

@@ -507,6 +507,40 @@ def test_small_batches_are_left_to_spark_and_no_topic_is_created(job, monkeypatc
     assert [] == [each for each in job.admin.topics() if each.startswith(f"{job.name}-query")]
 
 
+@pytest.mark.parametrize(
+    ("shape", "options", "writers"),
+    [
+        ("filter", {}, {"Spark", "Arrow"} if LINE < (4, 3) else {"Spark"}),
+        pytest.param("observe", {}, {"Spark"}, marks=full),
+        pytest.param("filter", {"delta.appendOnly": True}, {"Spark"}, marks=full),
+    ],
+)
+def test_small_batches_use_arrow_only_if_it_commits_them_to_delta(job, monkeypatch, shape, options, writers):
+    def build(records):
+        return SHAPES[shape](records).writeStream.format("delta").options(**options)
+
+    # The second of three batches reaches the start.
+    monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(start=2 * Thresholds().delta_commit))
+    job.send_orders(13, ODD)
+    stock, ours = (where(build, maxOffsetsPerTrigger=6) for where in (job.on_spark, job.here))
+    assert job.stored("spark", "delta") == job.stored("here", "delta") != Counter()
+    assert reports(stock) == reports(ours) and len(reports(ours)) >= 3
+    assert writers == job.writers()
+    assert "Arrow" not in last_plan(ours)
+
+
+@full
+def test_small_batches_to_delta_are_left_to_spark_if_they_wait_for_a_trigger(job, monkeypatch):
+    monkeypatch.setattr(ArrowBatches, "thresholds", Thresholds(start=0))
+    job.send_orders(6)
+    with job.driver():
+        writer = parsed(job.records()).writeStream.format("delta").trigger(processingTime="1 second")
+        query = writer.start(str(job.folder / "here"), checkpointLocation=str(job.folder / "checkpoint"))
+        query.processAllAvailable()
+        query.stop()
+    assert (6, {"Spark"}) == (job.stored(kind="delta").total(), job.writers())
+
+
 @pytest.mark.parametrize("step", [(ArrowBatches, "_translate"), (files.BatchFiles, "write")], ids=["plan", "write"])
 @pytest.mark.full
 def test_a_stop_does_not_hand_the_batch_to_spark(job, monkeypatch, step):
