@@ -46,7 +46,7 @@ def plan_script_rescale(
                 hint="let the pipeline run until the new version has taken over, and repeat the command",
             )
     notices = [
-        f"{query.name} runs on Spark as written, so its spark.sql.shuffle.partitions stay"
+        f"{query.name} runs on Spark as written, so its state keeps the partitions of its checkpoint"
         for query in Script.from_json(row.script).queries
         if query.engine == SPARK
     ]

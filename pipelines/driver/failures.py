@@ -146,7 +146,7 @@ class FailureHandler:
         planned = attempt.planned
         masked = driver.services.masked
         attempts = driver.services.settings.batch_attempts
-        cause = cause_of(error)
+        cause = masked(cause_of(error))
         fields = {"error": reason or cause}
         if not isinstance(error, Unavailable) and (reason is None or attempt.number == attempts):
             # Spark's own report of the failed task is not logged.
@@ -155,7 +155,7 @@ class FailureHandler:
         needs_spark = reason is not None or isinstance(error, NotComputed)
         if not needs_spark:
             self._latest = _record(driver, error)
-            self.failure = f"query {driver.stage.query} is retrying batch {planned.batch}: {masked(cause)}"
+            self.failure = f"query {driver.stage.query} is retrying batch {planned.batch}: {cause}"
         if attempt.number == attempts:
             failed = Unavailable(
                 "batch failed",

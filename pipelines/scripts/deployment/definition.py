@@ -158,13 +158,13 @@ class QueryRecord:
 
     @property
     def has_arrow_batches(self) -> bool:
-        """Whether Structured Streaming runs the query, with Arrow within its large batches."""
+        """Whether Structured Streaming runs the query, with Arrow within some of its batches."""
         return self.engine == SPARK and bool(self.steps) and not self.steps.startswith(ALL_IN_SPARK)
 
     @property
     def runs_on(self) -> str:
         """The engine's name for display, with the reason if the query runs on Spark."""
-        how = "with Arrow in large batches" if self.has_arrow_batches else "as written"
+        how = "with Arrow in the batches that gain from it" if self.has_arrow_batches else "as written"
         return "Rollforward" if self.engine == ROLLFORWARD else f"Spark, {how}, because {self.reason}"
 
     @property

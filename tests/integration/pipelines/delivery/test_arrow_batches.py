@@ -12,6 +12,7 @@ from functools import partial
 import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import Producer
+from pyspark import SparkContext
 from pyspark.errors import PythonException, StreamingQueryException
 from pyspark.sql import functions as F
 from structlog.testing import capture_logs
@@ -311,8 +312,19 @@ def test_a_failed_job_leaves_no_file_for_readers_that_list_the_folder(job, monke
     assert [fault == "error"] == ["no reply" in each["error"] for each in events if "could not" in each["event"]]
 
 
+def test_the_warning_of_a_failed_write_names_the_java_exception(job, monkeypatch):
+    def fail(*_):
+        SparkContext._jvm.java.nio.file.Files.size(SparkContext._jvm.java.io.File("/no/such/file").toPath())
+
+    monkeypatch.setattr(files.BatchFiles, "write", fail)
+    job.send_orders(4)
+    with job.driver(), capture_logs() as events:
+        job.on_spark(lambda records: records.select("offset").writeStream, "here")
+    warned = [each["error"] for each in events if "could not" in each["event"]]
+    assert (["java.nio.file.NoSuchFileException: /no/such/file"], 4) == (warned, job.stored().total())
+
+
 @full
-@pytest.mark.full
 def test_a_write_that_keeps_failing_is_tried_ever_more_rarely(job, monkeypatch):
     def fail(_files, batch_id, *_):
         tried.append(batch_id)

@@ -74,7 +74,7 @@ def test_no_row_is_lost_or_repeated(settings, unique, tmp_path, points):
     no_database = SimpleNamespace(jdbc={"url": ""})
     with closing(Turns(settings, unique, tmp_path, no_database, SCRIPT)) as job:
         shown = job.deploy("--verbose", "--time-column", "ts").stdout
-        assert 3 == shown.count("Spark, with Arrow in large batches") == shown.count("steps      all in Arrow\n")
+        assert 3 == shown.count("Spark, with Arrow") == shown.count("steps      all in Arrow\n")
         assert [("spark", "all in Arrow")] * 3 == [(each["engine"], each["steps"]) for each in job.status()["queries"]]
         ours, stock = job.driver(ROLLFORWARD_FAILPOINTS=str(points)), job.on_stock_spark()
 
