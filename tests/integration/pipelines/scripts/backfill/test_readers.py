@@ -2,14 +2,18 @@
 
 import time
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 import pytest
 from pyspark.errors import StreamingQueryException
 
 from ops.actions import backfill as action
 from pipelines.delivery import sink_log
+from pipelines.metastore.embedded import execute
+from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.periods import DAY_MS
+from pipelines.scripts.deployment.definition import Script
 from statestore.errors import InvalidInput
 from tests.support.table_chains import TableChain, writer_of
 
@@ -36,6 +40,11 @@ class Chain(TableChain):
             self.bronze = writer.start(self.path, kind, partitionBy=list(partition_by) or None)
             self.bronze.processAllAvailable()
             yield
+
+    def replace_code(self):
+        """Store a new revision. A filter that changes without one counts as computed anew in each run."""
+        script = replace(Script.from_json(self.registry.pipeline(self.name).script), code="1" * 64, queries=())
+        execute(deploy_job(self.name, Job(script.to_json(), ()), replaces=True), self.settings)
 
     def reader(self, name="silver", path=None, kind=None, **options):
         """Starts a query that lists in `seen` what it gets, and waits until it has read the table."""
@@ -90,6 +99,7 @@ def test_missing_rows_reach_the_reader_once(chain, kind, part):
     chain.send("1", "2", "3")
     with chain.run(kind, keeps="value != '2'", partition_by=["odd"]):
         chain.reader(path=chain.path + part)
+    chain.replace_code()
     with chain.run(kind, partition_by=["odd"]):
         silver = chain.reader(path=chain.path + part)
         done = chain.backfill()
