@@ -24,7 +24,7 @@ EVERY_DAY := ^  make (demo|test|lint|types|docs|site)[ ]
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-integration test-release test-nightly test-long test-full test-installed test-upgrade slow crash \
+.PHONY: help setup demo test journeys test-integration test-release test-nightly test-long test-full test-installed test-upgrade slow crash \
 	simulate crash-matrix crash-cluster bench bench-nexmark bench-recovery bench-stores game-day monitoring lint types docs site screenshots lock clean
 
 help:
@@ -58,10 +58,13 @@ demo: setup ## count and join real flights through two kills and a lost disk, an
 test: setup ## run the unit and property tests, and one pipeline on a real broker and Spark through a kill
 	@$(PYTEST) $(TESTS)
 
+journeys: setup ## follow users' stories in the real commands, one after the other (TESTS="-k lakehouse -s" shows one)
+	@$(BIN)/python -m pytest -m "" --durations 0 --durations-min 10 tests/journeys $(TESTS)
+
 # Many of these tests wait for a server, so a third process keeps two cores busy.
 test-integration: PROCESSES ?= 3
-test-integration: setup ## run the integration tests, which cover every guarantee of the README
-	@$(PYTEST) --durations 20 tests/integration $(TESTS)
+test-integration: setup ## run the first journey and the integration tests, which cover every guarantee of the README
+	@$(PYTEST) --durations 20 tests/journeys tests/integration $(TESTS)
 
 test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")
 	@$(BIN)/python -m tests.release $(RELEASE)
@@ -72,7 +75,7 @@ test-nightly: setup ## run every test that CI leaves out, with a new seed; takes
 test-long: setup ## run the nightly parts that have waited longest, for MINUTES=30 (LONG="--only PART --seed 7")
 	@$(BIN)/python -m tests.release --nightly $(MINUTES) $(LONG)
 
-test-full: setup ## run the tests of all three folders, except those that take minutes each
+test-full: setup ## run the tests of all folders, except those that take minutes each
 	@$(PYTEST) -m "not slow" tests --ignore tests/integration/installed $(TESTS)
 
 test-installed: setup ## install a wheel into a fresh environment and run a small pipeline without a system Java (FROM=git: a git URL)

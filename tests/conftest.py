@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import uuid
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from itertools import chain
@@ -23,6 +22,7 @@ from ops.machine.warm_up import warm_up
 from pipelines.config.settings import Settings
 from pipelines.spark.session import start_session
 from statestore.runtime.imports import permanent_imports
+from tests.support import durations
 from tests.support.jvm_options import QUICK
 from tests.support.own_broker import own_broker
 from tests.support.pipeline import settings_for
@@ -54,19 +54,19 @@ _spark_fixtures: dict[Path, str] = {}
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slice", type=parse_slice, metavar="K/N", help="run one of N slices of the selected files")
+    parser.addoption("--store-durations", action="store_true", help="write the files' times to tests/durations.json")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """With --durations, also list the slowest files."""
-    if config.option.durations is None:
-        return
-    seconds = Counter()
-    for report in chain.from_iterable(terminalreporter.stats.values()):
-        if isinstance(report, pytest.TestReport):
-            seconds[report.fspath] += report.duration
-    terminalreporter.section("slowest files")
-    for file, total in seconds.most_common(config.option.durations or None):
-        terminalreporter.line(f"{total:.0f}s {file}")
+    """Store the files' durations if asked to. With --durations, also list the slowest files."""
+    reports = chain.from_iterable(terminalreporter.stats.values())
+    seconds = durations.measured(report for report in reports if isinstance(report, pytest.TestReport))
+    if config.getoption("store_durations", False) and not hasattr(config, "workerinput"):
+        durations.store(seconds)
+    if config.option.durations is not None:
+        terminalreporter.section("slowest files")
+        for file, total in seconds.most_common(config.option.durations or None):
+            terminalreporter.line(f"{total:.0f}s {file}")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -78,19 +78,21 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select the slice. Run the modules that use the `spark` fixture first and one after the other.
+    """Select the slice, and order the files.
 
-    The end-to-end test of `make test` comes next. It takes a minute, for which the other process would be idle if it
-    ran last.
+    The modules that use the `spark` fixture come first, so that they share its context. The others follow by their
+    stored durations, longest first, so that no process is idle for long at the end.
     """
+    files = durations.longest_first({item.path for item in items})
     if chosen := config.getoption("slice", None):
-        files = set(sorted({item.path for item in items})[chosen])
-        items[:] = [item for item in items if item.path in files]
+        files = files[chosen]
+    ranks = {path: rank for rank, path in enumerate(files)}
+    items[:] = [item for item in items if item.path in ranks]
     for item in items:
         for name in ("spark", "script_spark"):
             if isinstance(item, pytest.Function) and name in item.fixturenames and not hasattr(item.module, name):
                 _spark_fixtures[item.path] = name
-    items.sort(key=lambda item: (_spark_fixtures.get(item.path) != "spark", item.path.name != "test_end_to_end.py"))
+    items.sort(key=lambda item: (_spark_fixtures.get(item.path) != "spark", ranks[item.path]))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -12,7 +12,7 @@ from tests import ROOT
 
 # The named parts that a release must pass, besides CI.
 RELEASE_CHECK = (
-    *("failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
+    *("journeys", "failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
     *("spark-4.1", "spark-4.3", "production", "matrix-script", "installed-demo"),
 )
 RELEASE_SEED = 7
@@ -101,7 +101,7 @@ def ci_parts():
         "lint": {"reads": ("tests",)},
         "types": {},
         "test": {"paths": ("tests/unit",)},
-        "test-integration": {"paths": ("tests/integration",)},
+        "test-integration": {"paths": ("tests/journeys", "tests/integration")},
         # The wheel has the runbooks.
         "test-installed": {"paths": (_INSTALLED,), "reads": ("docs/runbooks",)},
     }
@@ -130,6 +130,7 @@ def _named_tests():
             "tests/integration/pipelines/compare/test_command.py",
             by_file=True,
         ),
+        _tests("journeys", "tests/journeys"),
         _tests("simulation", "tests/integration/test_simulation.py::test_a_pool_with_standbys_is_exact_through_faults"),
         replace(
             _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
@@ -173,7 +174,7 @@ def _short_matrices():
 def is_in_ci(test):
     if test.is_within([_INSTALLED]):
         return test.id.endswith("[wheel]")
-    return not test.is_long and test.is_within(["tests/unit", "tests/integration"])
+    return not test.is_long and test.is_within(["tests/unit", "tests/journeys", "tests/integration"])
 
 
 def nightly_parts(tests):

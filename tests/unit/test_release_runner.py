@@ -51,7 +51,8 @@ def selected(parts, tests):
 
 
 def in_ci(tests):
-    short = {test.id for test in tests if not test.is_long and test.is_within(["tests/unit", "tests/integration"])}
+    folders = ["tests/unit", "tests/journeys", "tests/integration"]
+    short = {test.id for test in tests if not test.is_long and test.is_within(folders)}
     return short | {test.id for test in tests if test.is_within(["tests/integration/installed"]) and "wheel" in test.id}
 
 
@@ -62,6 +63,14 @@ def test_every_test_is_in_one_tier(tests):
     nightly = selected(nightly_parts(tests), tests) | {test.id for test in tests if test.is_within([ICEBERG])}
     assert {stray.id} == {test.id for test in tests} - in_ci(tests) - nightly
     assert set() == in_ci(tests) & nightly
+
+
+def test_the_release_check_runs_every_journey(tests):
+    journeys = {test.id for test in tests if test.is_within(["tests/journeys"])}
+    assert journeys and journeys <= in_ci(tests) | selected(release_parts(), tests)
+    (part,) = (part for part in ci_parts() if "tests/journeys" in part.paths)
+    recipe = subprocess.check_output([*part.command, "--dry-run", "--assume-old=setup"], cwd=ROOT, text=True)
+    assert "tests/journeys" in recipe.split()
 
 
 def test_pytest_collects_every_file_that_defines_a_test(tests):

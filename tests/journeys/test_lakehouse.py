@@ -1,0 +1,133 @@
+"""A lakehouse of bronze, silver and gold gets a backfill, a failing revision and a wrong one.
+
+It follows the guides "Backfill results", "Change a running pipeline" and "Undo a bad deploy". The scripts are in the
+folder `lakehouse`.
+"""
+
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from deltalake import DeltaTable
+
+from tests.journeys.topics import send
+from tests.journeys.user import edit
+from tests.support.delivery.delta_reader import read_delta
+from tests.support.feed import create_topic
+from tests.support.sinks import DELTA
+
+PROJECT = Path(__file__).with_name("lakehouse")
+TABLES = ("bronze", "silver", "gold")
+
+
+def rows(table, *columns):
+    if not any(Path("tables", table).glob("_delta_log/*.json")):
+        return []
+    return sorted(tuple(row[name] for name in columns) for row in read_delta(f"tables/{table}").to_pylist())
+
+
+def bronze():
+    return rows("bronze", "order_id", "cents")
+
+
+def silver():
+    return rows("silver", "order_id", "cents")
+
+
+def gold():
+    return rows("gold", "shop", "revenue")
+
+
+@pytest.mark.full
+def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
+    def order(order_id, shop, cents, time):
+        fields = {"order_id": order_id, "shop": shop, "cents": cents, "ordered_at": f"2026-03-01T{time}:00Z"}
+        send(broker, "orders", fields, key="order_id")
+
+    def everything():
+        """Whatever a rejected repair must leave as it is."""
+        pipelines = user.poll("rollforward status --json")["pipelines"]
+        drivers = [(each["pid"], each["desired"], each["revisions"], each["pending_change"]) for each in pipelines]
+        return drivers, [DeltaTable(f"tables/{table}").version() for table in TABLES]
+
+    shutil.copytree(PROJECT, ".", dirs_exist_ok=True)
+    create_topic(broker, "orders", partitions=2)
+    order("a", "north", 1, "08:59")
+    order("b", "north", 2, "09:00")
+    order("c", "south", 4, "09:59")
+    order("d", "south", 8, "10:00")
+
+    # Bronze begins with the orders after its deploy. One of them is sent twice.
+    deploy_ingest = f"rollforward deploy ingest.py -p ingest --packages {DELTA} --py-files lake.py"
+    report = user.run(f"{deploy_ingest} -- {broker}")
+    assert "exactly-once corrects the sink, by ordered_at removes the rows" in report
+    order("e", "north", 10, "11:00")
+    order("e", "north", 10, "11:00")
+    order("f", "south", 20, "11:10")
+    user.run("rollforward start ingest")
+    user.await_equal([("e", 10), ("e", 10), ("f", 20)], bronze)
+
+    report = user.run(f"rollforward deploy refine.py -p refine --packages {DELTA}")
+    assert "Undo of silver: not possible" in report and "needs --allow-repeats" in report
+    user.run("rollforward start refine")
+    user.await_equal([("north", 10), ("south", 20)], gold)
+
+    # A backfill adds one earlier hour to bronze, from which silver and gold follow.
+    before = everything()
+    backfill = "rollforward backfill ingest --query bronze --from 2026-03-01T09:00 --to 2026-03-01T10:00"
+    (counts,) = user.run(f"{backfill} --dry-run --json").json()["queries"]
+    assert (2, 0) == (counts["added"], counts["removed"])
+    assert before == everything()
+    user.run(backfill)
+    assert [("b", 2), ("c", 4), ("e", 10), ("e", 10), ("f", 20)] == bronze()
+    user.await_equal([("north", 12), ("south", 24)], gold)
+
+    # Revision 2 of gold has a typo. The status names the line, and a revert lets the failed batch run again.
+    edit("refine.py", 'F.sum("cents")', 'F.sum("cent")')
+    user.run(f"rollforward deploy refine.py -p refine --packages {DELTA} --replace")
+    order("g", "north", 100, "11:20")
+    user.await_equal("failed", lambda: user.status("refine")["state"])
+    report = user.read("rollforward status refine")
+    assert "refine is failing" in report and "refine.py:13 in add_revenue" in report
+    assert "rollforward revert refine" in report
+    assert "UNRESOLVED_COLUMN" in user.read("rollforward logs refine -n 5")
+    assert [("north", 12), ("south", 24)] == gold()
+    assert "replaced by revision 3" in user.run("rollforward revert refine")
+    edit("refine.py", 'F.sum("cent")', 'F.sum("cents")')
+    user.await_equal([("north", 112), ("south", 24)], gold)
+
+    # Revision 2 of bronze takes the amounts for euros. Its wrong rows reach gold.
+    all_was_well = datetime.now(UTC).isoformat()
+    edit("ingest.py", '.select("order.*")', '.select("order.*").withColumn("cents", F.col("cents") * 100)')
+    user.run(f"{deploy_ingest} --replace -- {broker}")
+    order("h", "south", 200, "11:30")
+    user.await_equal([("north", 112), ("south", 20_024)], gold)
+
+    # No backfill can rewrite rows of these tables, and no rewind can take them back. Each attempt changes nothing.
+    before = everything()
+    undo = "rollforward rewind ingest --before-revision 2 --revert --yes"
+    for attempt, reason in {
+        backfill: "queries that stream from the sink would stop or get rows twice",
+        "rollforward backfill refine --query silver --from 2026-03-01 --to 2026-03-02": "cannot be recomputed",
+        undo: "other queries stream from the sink",
+        f"rollforward rewind refine --query silver --at {all_was_well} --yes": "query cannot be rewound",
+        f"rollforward rewind refine --query gold --at {all_was_well} --yes": "would come twice",
+    }.items():
+        assert reason in user.run(attempt, code=1)
+        assert before == everything()
+
+    # So follow the hint: drop the readers, rewind bronze, and build silver and gold again.
+    user.run("rollforward stop refine")
+    user.run("rollforward drop refine")
+    for folder in ("tables/silver", "tables/gold", "checkpoints/silver", "checkpoints/gold"):
+        shutil.rmtree(folder)
+    report = user.run(undo)
+    assert "can be read with VERSION AS OF" in report and "Rewound ingest. It is running again" in report
+    order("i", "north", 400, "11:40")
+    user.run(f"rollforward deploy refine.py -p refine --packages {DELTA}")
+    user.run("rollforward start refine")
+    user.await_equal([("north", 512), ("south", 224)], gold)
+    orders = [("b", 2), ("c", 4), ("e", 10), ("f", 20), ("g", 100), ("h", 200), ("i", 400)]
+    assert orders == silver()
+    assert sorted([*orders, ("e", 10)]) == bronze()

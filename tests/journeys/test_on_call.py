@@ -1,0 +1,116 @@
+"""A night on call under `rollforward up`: Dagster repairs a lost disk, answers an alert, and backfills late rows.
+
+It follows the guides "Snapshot, recover and verify state", "Set up alerts" and "Backfill results". The test posts the
+alert as Alertmanager would. The nightly tier has the real Prometheus and Alertmanager.
+"""
+
+import json
+import os
+import shutil
+import signal
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import requests
+
+from ops.dagster.reload import ask_graphql
+from tests.journeys.intervals import BACKFILL_CRON
+from tests.journeys.topics import latest, send
+from tests.journeys.user import HOME, WAIT_S
+from tests.support.feed import create_topic
+from tests.support.gallery import GALLERY
+
+RUNS = "{ runsOrError { ... on Runs { results { jobName status tags { key value } } } } }"
+
+
+def finished_runs(stack, job=None):
+    """The status and tags of the finished runs on Dagster's Runs page, oldest first."""
+    runs = ask_graphql(stack["dagster_url"], RUNS, {}, WAIT_S)["runsOrError"]["results"]
+    return [
+        {"status": run["status"], **{tag["key"]: tag["value"] for tag in run["tags"]}}
+        for run in reversed(runs)
+        if run["status"] in ("SUCCESS", "FAILURE", "CANCELED") and job in (None, run["jobName"])
+    ]
+
+
+def post_alert(stack, name, pipeline):
+    labels = {"alertname": name, "service": "default", "pipeline": pipeline, "severity": "page"}
+    alert = {"status": "firing", "fingerprint": "posted", "labels": labels, "startsAt": datetime.now(UTC).isoformat()}
+    login = {"Authorization": f"Bearer {(HOME / 'api-token').read_text().strip()}"}
+    answer = requests.post(f"{stack['api_url']}/alerts", json={"alerts": [alert]}, headers=login, timeout=WAIT_S)
+    assert 202 == answer.status_code, answer.text
+
+
+@pytest.mark.full
+def test_dagster_handles_a_night_on_call(user):
+    stack = user.run("rollforward up --json").json()
+    broker = stack["bootstrap_servers"]
+    evening = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=3)
+
+    def ride(station, *minutes):
+        times = (evening + timedelta(minutes=each) for each in minutes)
+        send(broker, "rides", *({"station": station, "started": at.isoformat()} for at in times), key="station")
+
+    def rides():
+        """The counts by station, and by hour of the evening."""
+        rows = (json.loads(key) | json.loads(value) for key, value in latest(broker, "hourly-rides").items())
+        hour = timedelta(hours=1)
+        return {
+            (row["station"], (datetime.fromisoformat(row["since"]) - evening) // hour): row["rides"] for row in rows
+        }
+
+    def outcomes():
+        incidents = user.poll("rollforward incidents --json")
+        return [each["outcome"].partition(" after")[0] for each in incidents if each["fingerprint"] == "posted"]
+
+    shutil.copy(GALLERY / "late-rows" / "job.py", ".")
+    create_topic(broker, "rides", partitions=2)
+    ride("harbour", 5)
+    ride("museum", 20, 40, 90)
+    assert "Dagster shows it" in user.run(f"rollforward deploy job.py --pipeline bikes --env BROKER={broker}")
+    user.run("rollforward start bikes")
+    expected = {("harbour", 0): 1, ("museum", 0): 2, ("museum", 1): 1}
+    user.await_equal(expected, rides)
+    user.run("rollforward snapshot bikes")
+    ride("museum", 91)
+    expected["museum", 1] = 2
+    user.await_equal(expected, rides)
+
+    # The disk is lost, and the driver with it. A run reports the recovery, and the open window goes on counting.
+    driver = user.status("bikes")["pid"]
+    os.kill(driver, signal.SIGSTOP)
+    shutil.rmtree(HOME / "state" / "bikes")
+    os.kill(driver, signal.SIGKILL)
+    ride("museum", 92)
+    expected["museum", 1] = 3
+    user.await_equal(True, lambda: bool(finished_runs(stack, "recover_pipeline")))
+    recovery = finished_runs(stack, "recover_pipeline")[0]
+    assert ("SUCCESS", "bikes") == (recovery["status"], recovery["rollforward/pipeline"])
+    assert set(recovery["rollforward/plan"].split(", ")) <= {"snapshot", "changelog replay"}
+    user.await_equal(expected, rides)
+    assert "Stores that differ: 0." in user.read("rollforward verify bikes")
+
+    # An alert says that the pipeline has stalled. Its run replaces the driver.
+    driver = user.status("bikes")["pid"]
+    post_alert(stack, "RollforwardCommitStalled", "bikes")
+    assert "What happens by itself" in user.read("rollforward runbook RollforwardCommitStalled")
+    user.await_equal(True, lambda: any(outcomes()))
+    assert ["run succeeded"] == outcomes()
+    assert user.status("bikes")["pid"] not in (driver, None)
+
+    # The harbour was offline. Two of its rides arrive after their hour has closed.
+    ride("harbour", 35, 50, 85)
+    expected["harbour", 1] = 1
+    user.await_equal(expected, rides)
+    assert "rollforward backfill bikes --query hourly" in user.read("rollforward dead-letters bikes --late")
+
+    # A scheduled backfill counts them.
+    user.run(f"rollforward schedule bikes --cron '{BACKFILL_CRON}' --lookback 6h")
+    user.await_equal(True, lambda: bool(finished_runs(stack, "scheduled_backfill")))
+    assert {"SUCCESS"} == {run["status"] for run in finished_runs(stack)}
+    expected["harbour", 0] = 3
+    user.await_equal(expected, rides)
+    assert "No late rows are waiting" in user.read("rollforward dead-letters bikes --late")
+
+    assert "pipeline bikes stopped" in user.run("rollforward down --wipe")
+    assert not HOME.exists()
