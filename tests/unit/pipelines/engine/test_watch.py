@@ -71,6 +71,9 @@ watch.watch_jvm(jvm.proc, jvm.ping)
 watch.start()
 while servers.looks < 3:
     time.sleep(0.05)
+# A check that is still running at the exit would log an error after the result.
+watch.close()
+watch._thread.join()
 print(jvm.proc.poll())
 jvm.proc.kill()
 """
