@@ -64,7 +64,7 @@ journeys: setup ## follow users' stories in the real commands, one after the oth
 # Many of these tests wait for a server, so a third process keeps two cores busy.
 test-integration: PROCESSES ?= 3
 test-integration: setup ## run the first journey and the integration tests, which cover every guarantee of the README
-	@$(PYTEST) --durations 20 tests/journeys tests/integration $(TESTS)
+	@$(PYTEST) --durations 20 tests/integration tests/journeys $(TESTS)
 
 test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")
 	@$(BIN)/python -m tests.release $(RELEASE)

@@ -78,21 +78,19 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select the slice, and order the files.
+    """Select the slice. Run the modules that use the `spark` fixture first and one after the other.
 
-    The modules that use the `spark` fixture come first, so that they share its context. The others follow by their
-    stored durations, longest first, so that no process is idle for long at the end.
+    The end-to-end test of `make test` comes next. It takes a minute, for which the other process would be idle if it
+    ran last.
     """
-    files = durations.longest_first({item.path for item in items})
     if chosen := config.getoption("slice", None):
-        files = files[chosen]
-    ranks = {path: rank for rank, path in enumerate(files)}
-    items[:] = [item for item in items if item.path in ranks]
+        files = set(sorted({item.path for item in items})[chosen])
+        items[:] = [item for item in items if item.path in files]
     for item in items:
         for name in ("spark", "script_spark"):
             if isinstance(item, pytest.Function) and name in item.fixturenames and not hasattr(item.module, name):
                 _spark_fixtures[item.path] = name
-    items.sort(key=lambda item: (_spark_fixtures.get(item.path) != "spark", ranks[item.path]))
+    items.sort(key=lambda item: (_spark_fixtures.get(item.path) != "spark", item.path.name != "test_end_to_end.py"))
 
 
 @pytest.hookimpl(tryfirst=True)

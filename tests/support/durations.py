@@ -25,9 +25,3 @@ def store(seconds, file=FILE):
     known = stored(file) | {name: round(total) for name, total in seconds.items()}
     kept = {name: total for name, total in sorted(known.items()) if total and (ROOT / name).exists()}
     file.write_text(json.dumps(kept, indent=0) + "\n")
-
-
-def longest_first(paths, file=FILE):
-    """The test files in the order in which several processes finish them soonest. One that is not stored comes last."""
-    seconds = {ROOT / name: total for name, total in stored(file).items()}
-    return sorted(paths, key=lambda path: (-seconds.get(path, 0), path))

@@ -1,6 +1,6 @@
-"""The stored durations of the test files, and the order that follows from them."""
+"""The stored durations of the test files."""
 
-from tests.support.durations import ROOT, longest_first, store, stored
+from tests.support.durations import store, stored
 
 FIRST, SECOND, THIRD = "tests/conftest.py", "tests/support/durations.py", "tests/unit/test_durations.py"
 
@@ -9,9 +9,3 @@ def test_a_run_replaces_only_its_own_files_and_forgets_deleted_ones(tmp_path):
     (file := tmp_path / "durations.json").write_text(f'{{"{FIRST}": 5, "{SECOND}": 9, "tests/test_gone.py": 70}}')
     store({SECOND: 2.4, THIRD: 0.2}, file)
     assert {FIRST: 5, SECOND: 2} == stored(file)
-
-
-def test_the_longest_file_comes_first_and_an_unknown_one_last(tmp_path):
-    (file := tmp_path / "durations.json").write_text(f'{{"{SECOND}": 5, "{THIRD}": 9}}')
-    paths = [ROOT / name for name in (FIRST, SECOND, THIRD)]
-    assert paths[::-1] == longest_first(paths, file)
