@@ -19,7 +19,6 @@ from pipelines.engine.user_errors import (
 from pipelines.operators.aggregate.failures import KeysFailed
 from pipelines.operators.base import UserCodeFailed
 from pipelines.operators.blame import USER_CODE
-from pipelines.spark.errors import JavaError
 from pipelines.spark.java import java_causes
 from statestore.errors import RollforwardError, text_of
 
@@ -110,9 +109,9 @@ def cause_of(error: BaseException) -> str:
     if isinstance(error, RollforwardError):
         return str(error)
     text = text_of(error)
-    if isinstance(error, JavaError):
-        # Its own message names only the method that was called. The Java exception follows.
-        text = text.removeprefix(f"{error.errmsg}: ")
+    if call := getattr(error, "errmsg", None):
+        # Py4J's own message names only the method that was called. The Java exception follows.
+        text = text.removeprefix(f"{call}: ")
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     informative = [line for line in lines if line.startswith("statestore.") or "RAISE_ERROR" in line.upper()]
     return (informative or lines or [type(error).__name__])[-1 if informative else 0][:500]
