@@ -59,11 +59,11 @@ test: setup ## run the unit and property tests, and one pipeline on a real broke
 	@$(PYTEST) $(TESTS)
 
 journeys: setup ## follow users' stories in the real commands, one after the other (TESTS="-k lakehouse -s" shows one)
-	@$(BIN)/python -m pytest -m "" --durations 0 --durations-min 10 tests/journeys $(TESTS)
+	@$(BIN)/python -m pytest --durations 0 --durations-min 10 tests/journeys $(TESTS)
 
-# Many of these tests wait for a server, so a third process keeps two cores busy.
-test-integration: PROCESSES ?= 3
-test-integration: setup ## run the first journey and the integration tests, which cover every guarantee of the README
+# Many of these tests wait for a server, so it takes four processes to keep two cores busy.
+test-integration: PROCESSES ?= 4
+test-integration: setup ## run the journeys and the integration tests, which cover every guarantee of the README
 	@$(PYTEST) --durations 20 tests/integration tests/journeys $(TESTS)
 
 test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")

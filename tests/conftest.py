@@ -78,10 +78,10 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select the slice. Run the modules that use the `spark` fixture first and one after the other.
+    """Select the slice, and order the files.
 
-    The end-to-end test of `make test` comes next. It takes a minute, for which the other process would be idle if it
-    ran last.
+    The journeys and the end-to-end test of `make test` come first, since the other processes would be idle if they ran
+    last. The modules that use the `spark` fixture follow, one after the other.
     """
     if chosen := config.getoption("slice", None):
         files = set(sorted({item.path for item in items})[chosen])
@@ -90,7 +90,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for name in ("spark", "script_spark"):
             if isinstance(item, pytest.Function) and name in item.fixturenames and not hasattr(item.module, name):
                 _spark_fixtures[item.path] = name
-    items.sort(key=lambda item: (_spark_fixtures.get(item.path) != "spark", item.path.name != "test_end_to_end.py"))
+    items.sort(key=lambda item: (not _is_whole_task(item.path), _spark_fixtures.get(item.path) != "spark"))
+
+
+def _is_whole_task(file: Path) -> bool:
+    return file.parent.name == "journeys" or file.name == "test_end_to_end.py"
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -8,7 +8,6 @@ import shutil
 from datetime import UTC, datetime
 from pathlib import Path
 
-import pytest
 from deltalake import DeltaTable
 
 from tests.journeys.topics import send
@@ -39,7 +38,6 @@ def gold():
     return rows("gold", "shop", "revenue")
 
 
-@pytest.mark.full
 def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
     def order(order_id, shop, cents, time):
         fields = {"order_id": order_id, "shop": shop, "cents": cents, "ordered_at": f"2026-03-01T{time}:00Z"}

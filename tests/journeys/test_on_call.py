@@ -10,7 +10,6 @@ import shutil
 import signal
 from datetime import UTC, datetime, timedelta
 
-import pytest
 import requests
 
 from ops.dagster.reload import ask_graphql
@@ -41,7 +40,6 @@ def post_alert(stack, name, pipeline):
     assert 202 == answer.status_code, answer.text
 
 
-@pytest.mark.full
 def test_dagster_handles_a_night_on_call(user):
     stack = user.run("rollforward up --json").json()
     broker = stack["bootstrap_servers"]

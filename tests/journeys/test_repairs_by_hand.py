@@ -9,14 +9,11 @@ import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import pytest
-
 from tests.journeys.topics import delete_records, delete_topic, latest, send, topic_names, values
 from tests.journeys.user import HOME, edit
 from tests.support.feed import create_topic
 
 
-@pytest.mark.full
 def test_a_sql_pipeline_is_repaired_by_hand(user, broker):
     def order(shop, item, quantity, cents):
         send(broker, "orders", {"shop": shop, "item": item, "quantity": quantity, "cents": cents}, key="shop")

@@ -12,7 +12,7 @@ from tests import ROOT
 
 # The named parts that a release must pass, besides CI.
 RELEASE_CHECK = (
-    *("journeys", "failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
+    *("failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
     *("spark-4.1", "spark-4.3", "production", "matrix-script", "installed-demo"),
 )
 RELEASE_SEED = 7
@@ -96,7 +96,7 @@ def named_parts():
 
 def ci_parts():
     """The targets that `.ci/run` makes."""
-    (targets,) = re.findall(r"for target in setup (.*); do", (ROOT / ".ci" / "run").read_text())
+    _setup, *targets = " ".join(re.findall(r"^steps ([a-z -]+)", (ROOT / ".ci" / "run").read_text(), re.M)).split()
     files = {
         "lint": {"reads": ("tests",)},
         "types": {},
@@ -105,7 +105,7 @@ def ci_parts():
         # The wheel has the runbooks.
         "test-installed": {"paths": (_INSTALLED,), "reads": ("docs/runbooks",)},
     }
-    return [Part(target, _make(target), **files[target]) for target in targets.split()]
+    return [Part(target, _make(target), **files[target]) for target in targets]
 
 
 def _named_tests():
@@ -130,7 +130,6 @@ def _named_tests():
             "tests/integration/pipelines/compare/test_command.py",
             by_file=True,
         ),
-        _tests("journeys", "tests/journeys"),
         _tests("simulation", "tests/integration/test_simulation.py::test_a_pool_with_standbys_is_exact_through_faults"),
         replace(
             _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),

@@ -65,9 +65,9 @@ def test_every_test_is_in_one_tier(tests):
     assert set() == in_ci(tests) & nightly
 
 
-def test_the_release_check_runs_every_journey(tests):
+def test_ci_runs_every_journey(tests):
     journeys = {test.id for test in tests if test.is_within(["tests/journeys"])}
-    assert journeys and journeys <= in_ci(tests) | selected(release_parts(), tests)
+    assert journeys and journeys <= in_ci(tests)
     (part,) = (part for part in ci_parts() if "tests/journeys" in part.paths)
     recipe = subprocess.check_output([*part.command, "--dry-run", "--assume-old=setup"], cwd=ROOT, text=True)
     assert "tests/journeys" in recipe.split()
@@ -147,7 +147,17 @@ def test_the_release_check_begins_with_the_commands_of_ci(tmp_path):
     subprocess.run([ROOT / ".ci" / "run"], env=environment, check=True, capture_output=True)
     setup, *calls = (tmp_path / "calls").read_text().splitlines()
     assert setup.endswith(" setup")
-    assert calls == [" ".join(part.command) for part in release_parts()[: len(ci_parts())]]
+    assert sorted(calls) == sorted(" ".join(part.command) for part in release_parts()[: len(ci_parts())])
+
+
+@pytest.mark.parametrize("target", ["setup", *(part.name for part in ci_parts())])
+def test_ci_fails_with_each_of_its_steps_and_shows_its_output(tmp_path, target):
+    (tmp_path / "make").write_text(f'#!/bin/sh\n[ "$2" != {target} ] || {{ echo it broke; exit 2; }}\n')
+    (tmp_path / "make").chmod(0o755)
+    environment = {**os.environ, "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
+    done = subprocess.run([ROOT / ".ci" / "run"], env=environment, check=False, capture_output=True, text=True)
+    assert 2 == done.returncode
+    assert f"== make {target}\nit broke\n" in done.stdout
 
 
 def test_only_the_unit_tests_depend_on_the_manual():
