@@ -11,6 +11,7 @@ MOVED = {
     "ops.cli.reference": "docs.tools.reference",
     "ops.control": "ops.drivers.control",
     "ops.dagster.pages": "docs.tools.dagster_pages",
+    "ops.dagster.reload": "ops.actions.dagster_reload",
     "ops.dagster.screenshots": "docs.tools.screenshots",
     "ops.drift": "ops.actions.drift",
     "ops.driver_logs": "ops.drivers.driver_logs",

@@ -64,7 +64,8 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Run the case. All cases in a process share one Spark session."""
-        from ops.machine.testing import session, start_script
+        from ops.machine.small_session import session
+        from ops.machine.testing import start_script
         from pipelines.testing.case import read_folder, script_files
         from pipelines.testing.run import run_case
         from pipelines.testing.script_case import run_script_case

@@ -41,6 +41,8 @@ _ADDED_IN_4_3 = {
     "execution.ExpandExec": (False,),
     "execution.LogicalRDD": (False,),
 }
+ICEBERG_PACKAGE = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
+ICEBERG_HINT = f"use PySpark 4.1, the newest for which Iceberg 1.12 has a runtime, and add {ICEBERG_PACKAGE} to spark.jars.packages"
 
 
 def added_arguments(constructor: str) -> tuple[Any, ...]:

@@ -78,15 +78,15 @@ RECOMPUTE_POINTS = ("driver.backfill-indexed", "driver.recomputed", "driver.slic
 # In a general backfill: a batch of the scratch run is done; a batch of corrections is planned, and is committed.
 BACKFILL_POINTS = ("backfill.read", "backfill.planned", "backfill.corrected")
 # In the backfill of a script's sink: Spark's query is held; around a slice's commit; in restoring a file sink's batch ids.
-RELOAD_POINTS = (
-    "reload.held",
-    "reload.before-commit",
-    "reload.committed",
-    "reload.in-overwrite",
-    "reload.in-restore",
-    "reload.in-trim",
+SINK_BACKFILL_POINTS = (
+    "sink-backfill.held",
+    "sink-backfill.before-commit",
+    "sink-backfill.committed",
+    "sink-backfill.in-overwrite",
+    "sink-backfill.in-restore",
+    "sink-backfill.in-trim",
     # The query's own function has returned from a slice.
-    "reload.sent",
+    "sink-backfill.sent",
 )
 # In a run that archives a topic.
 ARCHIVE_POINTS = ("archive.before-put", "archive.put")
@@ -306,7 +306,7 @@ ALL_POINTS = (
     *REPLAY_POINTS,
     *RECOMPUTE_POINTS,
     *BACKFILL_POINTS,
-    *RELOAD_POINTS,
+    *SINK_BACKFILL_POINTS,
     *ARCHIVE_POINTS,
     *SERVER_POINTS,
     *DRIVER_POINTS,

@@ -195,14 +195,18 @@ class Client:
         queries: Sequence[str] = (),
         allow_differences: Sequence[str] = (),
         dry_run: bool = False,
+        previewed_revision: int | None = None,
         key: str = "",
         wait: bool = True,
     ) -> Operation:
-        """Go back to a restore point, as `rollforward rewind --yes` does. A naive time is in UTC."""
+        """Go back to a restore point, as `rollforward rewind --yes` does. A naive time is in UTC.
+
+        With the `revision` of a dry run's result as `previewed_revision`, it fails if the pipeline now has another.
+        """
         target = {"at": at and at.isoformat(), "before_revision": before_revision}
         request = {"kind": "rewind", **target, "revert": revert, "allow_repeats": allow_repeats, "dry_run": dry_run}
         # A server before 0.8.0 rejects these fields.
-        named = {"queries": queries, "allow_differences": allow_differences}
+        named = {"queries": queries, "allow_differences": allow_differences, "previewed_revision": previewed_revision}
         return self.begin(pipeline, request | {name: each for name, each in named.items() if each}, key=key, wait=wait)
 
     def revert(
@@ -212,11 +216,14 @@ class Client:
         to: int | None = None,
         keep_undelivered: bool = False,
         dry_run: bool = False,
+        previewed_revision: int | None = None,
         key: str = "",
         wait: bool = True,
     ) -> Operation:
-        """Deploy the code of the revision `to`, by default that of the previous one."""
+        """Deploy the code of the revision `to`, by default that of the previous one. See `rewind` for `previewed_revision`."""
         request = {"kind": "revert", "to": to, "keep_undelivered": keep_undelivered, "dry_run": dry_run}
+        if previewed_revision is not None:
+            request["previewed_revision"] = previewed_revision
         return self.begin(pipeline, request, key=key, wait=wait)
 
     def begin(self, pipeline: str, request: dict[str, Any], *, key: str = "", wait: bool = True) -> Operation:

@@ -45,7 +45,7 @@ _LEFT_OLDER = "the sink may now hold older rows than before; the query's next ba
 
 
 class PipelineStopped(Unavailable):
-    """The pipeline was stopped while a backfill with `await_driver` was waiting."""
+    """The pipeline was stopped while a backfill was waiting for its driver or its SQL sink."""
 
 
 @dataclass(frozen=True)

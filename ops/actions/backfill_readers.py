@@ -12,14 +12,17 @@ from urllib.parse import unquote
 from pipelines.backfill.readers import Reader, readers_of
 from pipelines.config.locations import normalized_location
 from pipelines.config.settings import Settings
+from pipelines.config.urls import FOLDER_SINKS
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import stored_schedule
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.plan.backfills import BackfillPlan, backfill_plans
 from pipelines.plan.destinations import TOPIC, parse_destination
+from pipelines.plan.refs import TableRef
 from pipelines.plan.sink import SinkPlan, sink_plan
 from pipelines.scripts.deployment.lineage import records_of, resolve_queries
+from pipelines.tables.formats import format_named
 from statestore.errors import InvalidInput
 
 
@@ -32,16 +35,16 @@ def sql_sinks_of(row: PipelineDefinition, query: str) -> list[SinkPlan]:
 
 def sql_sink_readers(rows: Sequence[PipelineDefinition], sinks: Sequence[SinkPlan], settings: Settings) -> list[Reader]:
     """The queries that stream from the Delta tables and Parquet folders of these SQL sinks."""
-    folders = sql_sink_folders(sinks, settings)
-    return [reader for kind, location in folders for reader in readers_of(rows, location, is_delta=kind == "delta")]
+    return [reader for table in sql_sink_folders(sinks, settings) for reader in readers_of(rows, table)]
 
 
-def sql_sink_folders(sinks: Sequence[SinkPlan], settings: Settings) -> Iterator[tuple[str, str]]:
-    """The format and the location of each of these SQL sinks that is a Delta table or a Parquet folder."""
+def sql_sink_folders(sinks: Sequence[SinkPlan], settings: Settings) -> Iterator[TableRef]:
+    """Those of these SQL sinks that are Delta tables or Parquet folders."""
     for plan in sinks:
         kind, _, folder = settings.sinks.get(plan.sink, "").partition("+")
-        if kind in ("delta", "parquet"):
-            yield kind, normalized_location(unquote(settings.folder_config(folder, plan.table).url))
+        if kind in FOLDER_SINKS:
+            location = normalized_location(unquote(settings.folder_config(folder, plan.table).url))
+            yield TableRef(location, format_named(kind).has_versions)
 
 
 def allowed_by(
@@ -106,9 +109,9 @@ def _readers(
     if not plan.destination:
         outputs = (location for record in records_of(row) if record.name == plan.name for location in record.outputs)
         # A record does not say which format its function writes.
-        return [reader for location in outputs for reader in readers_of(rows, location, is_delta=True)]
+        return [reader for location in outputs for reader in readers_of(rows, TableRef(location, has_versions=True))]
     kind, path = parse_destination(plan.destination)
     if kind == TOPIC:
         return []
     location = normalized_location(f"file://{path}" if path.startswith("/") else path)
-    return list(readers_of(rows, location, is_delta=kind == "delta"))
+    return list(readers_of(rows, TableRef(location, format_named(kind).has_versions)))

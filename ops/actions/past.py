@@ -1,11 +1,12 @@
-"""Rewinds pipelines for the command line, and checks that a pipeline is stopped before a rewind, reset or clone."""
+"""`recover --at` for a whole pipeline, and the check that a pipeline is stopped before that, a reset or a clone."""
 
 from __future__ import annotations
 
 from ops.drivers import control
 from ops.machine.environment import Progress
-from ops.machine.testing import session
-from pipelines.admin.rewind import Rewound, chosen, one_by_one, rewind
+from ops.machine.small_session import session
+from pipelines.admin.past_commit import Rewound
+from pipelines.admin.recover_at import chosen, one_by_one, recover_at
 from pipelines.admin.stages import abort_open, stages_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage
@@ -14,7 +15,7 @@ from pipelines.metastore.registry import STOPPED, Registry
 from statestore.errors import InvalidInput
 
 
-def rewind_all(
+def recover_all_at(
     registry: Registry,
     settings: Settings,
     pipeline: str,
@@ -25,9 +26,9 @@ def rewind_all(
     dry_run: bool,
     on_progress: Progress,
 ) -> list[Rewound]:
-    """Rewind a stopped pipeline's queries. A dry run only checks that this is possible, and is allowed while it runs.
+    """Take a stopped pipeline's queries back. A dry run only checks that this is possible, and is allowed while it runs.
 
-    Queries are rewound one at a time. If this is interrupted between two, run it again.
+    Queries go back one at a time. If this is interrupted between two, run it again.
     """
     if not dry_run:
         require_stopped(settings, registry, pipeline)
@@ -36,14 +37,16 @@ def rewind_all(
         for one in found:
             abort_open(stages_of(one, registry), settings)
         # Dry-run all queries first, so that none is changed if one is rejected.
-        rewind_all(registry, settings, pipeline, query, batch=batch, at_ms=at_ms, dry_run=True, on_progress=on_progress)
+        recover_all_at(
+            registry, settings, pipeline, query, batch=batch, at_ms=at_ms, dry_run=True, on_progress=on_progress
+        )
 
-    def rewound(one: DeployedStage) -> Rewound:
-        return rewind(
+    def taken_back(one: DeployedStage) -> Rewound:
+        return recover_at(
             one, settings, registry, batch=batch, at_ms=at_ms, dry_run=dry_run, on_progress=on_progress, spark=session
         )
 
-    return [rewound(one) for one in found] if dry_run else one_by_one(found, rewound)
+    return [taken_back(one) for one in found] if dry_run else one_by_one(found, taken_back)
 
 
 def require_stopped(settings: Settings, registry: Registry, pipeline: str, *, hint: str = "") -> None:

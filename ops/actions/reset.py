@@ -6,8 +6,8 @@ import structlog
 
 from ops.actions.past import require_stopped
 from ops.machine.environment import Progress
+from pipelines.admin.recover_at import chosen, one_by_one
 from pipelines.admin.reset import HISTORY, Target, WasReset, reset
-from pipelines.admin.rewind import chosen, one_by_one
 from pipelines.admin.stages import stages_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage

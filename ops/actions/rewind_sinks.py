@@ -5,21 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ops.actions.rewind_readers import definitions_with, require_no_stream
+from ops.actions.rewind_readers import require_no_stream
 from ops.actions.script_process import ScriptProcess
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, unrestored_plan
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
-from pipelines.delivery.restore.base import Mark
-from pipelines.delivery.restore.plan import Effect, SinkPlan, unrestored_plan
 from pipelines.metastore.function_calls import FunctionHistory, Objection
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import Registry
-from pipelines.plan.stage import Stage
+from pipelines.plan.stage import Stage, is_of_duplicates
 from pipelines.scripts.deployment.definition import QueryRecord, Script
-from pipelines.scripts.deployment.lineage import stream_readers
+from pipelines.scripts.deployment.lineage import definitions_with, stream_readers
+from pipelines.tables.base import Mark
 
 _OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
-# How the names of a deduplication's stores begin. It is the only state of update mode that never updates a row.
-_DEDUPLICATION = "deduplicate-"
 
 
 def check_sink(
@@ -52,17 +50,17 @@ def check_sink(
     if mark is None:
         return unrestored
     # Imported late, because it loads Spark.
-    from pipelines.admin.restore_sink import check_marked, has_changed_since
+    from pipelines.admin.rewind_sink import check_marked, has_changed_since
 
     if (checked := script.call(query, check_marked, mark)) is None:
         changed = f"the sink has changed: at the point the query appended to {mark['url']}, which is left as it is"
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
-    location, text = checked
+    location, text, warnings = checked
     # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
     has_readers = bool(stream_readers(definitions_with(registry, script.row), location))
     if has_readers and script.call(query, has_changed_since, mark):
         require_no_stream(registry, script.row, query, location)
-    return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS,))
+    return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS, *warnings))
 
 
 def plain_sink_plan(
@@ -70,9 +68,10 @@ def plain_sink_plan(
 ) -> SinkPlan:
     """The plan if no rows are removed. `is_safe` says that nothing speaks against a function's `--idempotent`."""
     return unrestored_plan(
-        record.current[0],
+        record.used.sink,
         record.output_mode,
-        updates_rows=any(not store.name.startswith(_DEDUPLICATION) for stage in stages for store in stage.stores),
+        # A deduplication is the only state of update mode that never updates a row.
+        updates_rows=any(not is_of_duplicates(store.name) for stage in stages for store in stage.stores),
         is_idempotent=is_safe and _is_declared(script, record.name),
         targets=targets,
     )
@@ -84,13 +83,13 @@ def _is_declared(script: Script, query: str) -> bool:
 
 def _objection(script: ScriptProcess, query: str, history: FunctionHistory, code: str) -> Objection | None:
     # Imported late, because it loads Spark.
-    from pipelines.admin.restore_sink import function_objection
+    from pipelines.admin.rewind_sink import function_objection
 
     return script.call(query, function_objection, history.own(code), history.earlier(code))
 
 
 def restore_sink(script: ScriptProcess, query: str, mark: Mark, rewind_id: str) -> str:
     """Remove the rows that a stopped query wrote after the mark, and say how to read them. It can be repeated."""
-    from pipelines.admin.restore_sink import restore_marked
+    from pipelines.admin.rewind_sink import restore_marked
 
     return script.call(query, restore_marked, mark, rewind_id)

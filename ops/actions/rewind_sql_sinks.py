@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import Effect, SinkPlan
+from pipelines.config.urls import FOLDER_SINKS
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan import sink as sql_sinks
@@ -11,7 +12,6 @@ from pipelines.plan import sink as sql_sinks
 _CORRECTED = "its rows are corrected as it follows the topic"
 _REPEATED = "rows written after the point are not removed, wrong ones included, and the replay adds its own"
 _LEFT = "the reverted code does not write it, so it keeps all its rows, wrong ones included"
-_KINDS = ("delta", "parquet")
 
 
 def sql_copies(
@@ -41,4 +41,4 @@ def _name_of(sink: sql_sinks.SinkPlan, settings: Settings) -> str:
     if sink.sink not in settings.sinks:
         return sink.target
     kind = settings.sinks[sink.sink].partition("+")[0]
-    return f"{kind if kind in _KINDS else 'postgresql'} {sink.target}"
+    return f"{kind if kind in FOLDER_SINKS else 'postgresql'} {sink.target}"

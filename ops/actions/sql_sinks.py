@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 
+from ops.actions.backfill import PipelineStopped
 from ops.machine.environment import Progress
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
@@ -26,15 +27,19 @@ def await_sql_sinks(
     timeout_s: float,
     on_progress: Progress,
 ) -> None:
-    """Wait until the sinks of these queries have their present results. Raises `Unavailable` after a stop or the timeout."""
-    reader, deadline = StableReader(settings.kafka_config()), Deadline(timeout_s)
+    """Wait until the sinks of these queries have their present results. Raises `PipelineStopped` or `Unavailable`."""
     chains = {name: deployed_chains(row)[name] for name, writer in sql_sinks(row).items() if writer in queries}
+    if not chains:
+        return
+    reader, deadline = StableReader(settings.kafka_config()), Deadline(timeout_s)
     with reader.reusing_consumers():
         ends = {name: input_ends(chain[0], reader) for name, chain in chains.items()}
         for name, chain in chains.items():
             while not has_passed(finished_offsets(chain, reader), ends[name], reader):
-                if deadline.has_passed or not registry.pipeline(row.name).is_wanted:
+                is_stopped = not registry.pipeline(row.name).is_wanted
+                if is_stopped or deadline.has_passed:
                     hint = f"it goes on while the pipeline runs; see `rollforward status {row.name}`"
-                    raise Unavailable("the sink has not received the corrections yet", query=name, hint=hint)
+                    kind = PipelineStopped if is_stopped else Unavailable
+                    raise kind("the sink has not received the corrections yet", query=name, hint=hint)
                 on_progress(name, "writing the corrections")
                 time.sleep(_POLL_S)

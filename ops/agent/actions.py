@@ -25,6 +25,7 @@ from ops.machine.environment import Progress
 from ops.mailbox import tables
 from ops.mailbox.tables import RequestRow
 from ops.observability import top
+from ops.operations.work import Work
 from ops.scripts.export_state import export_state
 from ops.undo.plan import Request
 from pipelines.config.names import require_name
@@ -51,6 +52,10 @@ class Call:
     def pipeline(self) -> str:
         """The pipeline's name, validated so that it is safe in a file path."""
         return require_name(self.request.pipeline, "pipeline")
+
+    def work(self, request_id: str = "") -> Work:
+        """What an operation runs with on this machine."""
+        return Work(self.settings, self.registry, self.pipeline, self.on_progress, id=request_id)
 
 
 def perform(call: Call) -> Any:
@@ -134,22 +139,21 @@ def _export(call: Call, *, query: str | None, location: str) -> dict[str, Any]:
 
 def _plan_rewind(call: Call, **request: Any) -> dict[str, Any]:
     # Imported late, like the next two, so that an agent loads the engine only for a rewind.
-    from ops.undo.rewind import preview
+    from ops.operations.rewind import Rewind
 
-    return preview(call.settings, call.registry, call.pipeline, Request(**request), call.on_progress).to_json()
+    return Rewind(Request(**request)).plan(call.work()).to_json()
 
 
-def _rewind(call: Call, *, request_id: str, **request: Any) -> dict[str, Any]:
-    from ops.undo.rewind import restore_here
+def _rewind(call: Call, *, request_id: str, previewed: int | None = None, **request: Any) -> dict[str, Any]:
+    from ops.operations.rewind import Rewind
 
-    wanted = Request(**request)
-    return restore_here(call.settings, call.registry, call.pipeline, wanted, request_id, call.on_progress).to_json()
+    return Rewind(Request(**request)).run_for_caller(call.work(request_id), previewed).to_json()
 
 
 def _abandon_rewind(call: Call) -> bool:
-    from ops.undo.rewind import abandon
+    from ops.operations.rewind import abandon
 
-    return abandon(call.settings, call.registry, call.pipeline)
+    return abandon(call.work())
 
 
 def _delete(call: Call) -> None:

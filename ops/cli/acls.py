@@ -49,9 +49,9 @@ def acls(
 ) -> None:
     """Print the kafka-acls.sh commands that grant the minimum permissions that pipelines need."""
     from ops.actions.access import accesses
-    from pipelines.delivery.guarantees import PER_WRITE
     from pipelines.metastore.deploy import deployed_stages
     from pipelines.scripts.deployment.definition import Script
+    from pipelines.tables.write_terms import PER_WRITE
 
     settings = settings_of_here()
     sources, results = set(source or ()), set(result or ())

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated
 
 import typer
 
-from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.cli.past import time_ms
 from ops.cli.schedule import ALLOW_DIFFERENCES_HELP
-from ops.machine.registry import registry_of
-from ops.terminal.output import answer, note, progress, say, table
-from statestore.errors import InvalidInput
+from ops.cli.work import working
+from ops.terminal.output import answer, note, say, table
 
 
 def register(app: typer.Typer) -> None:
@@ -63,12 +60,11 @@ def backfill(
 
     Use it when one time range is wrong, or lacks late records. The range's open state is corrected. The range's written
     rows are corrected. With --into, or a destination stored at deploy, the rows go there, and the query's state and
-    sink stay as they are.
+    sink stay as they are. It returns once the query's SQL sinks have the corrections.
 
     A backfill is safe to repeat. If one query's backfill is rejected, the others still run and the command then fails.
     """
-    from ops.actions.backfill import backfill as run
-    from ops.actions.backfill import periods_of, skipped_queries
+    from ops.operations.backfill import Backfill
     from pipelines.plan.backfills import BackfillOptions
 
     if every and query is not None:
@@ -77,16 +73,11 @@ def backfill(
     from_ms, to_ms = time_ms(since), time_ms(until)
     assert from_ms is not None
     assert to_ms is not None
-    done, failures = [], []
-    with registry_of(settings_of_here()) as registry, progress(f"Backfill of {pipeline}") as on_progress:
-        chosen = periods_of(registry, pipeline, query, options, every=every)
-        skipped = {} if query or into else skipped_queries(registry.pipeline(pipeline), chosen)
-        ask = partial(run, registry, pipeline, from_ms=from_ms, to_ms=to_ms, dry_run=dry_run, timeout_s=timeout_s)
-        for plan in chosen:
-            try:
-                done.append(ask(plan, on_progress=on_progress, options=options))
-            except InvalidInput as error:
-                failures.append(error)
+    operation = Backfill(from_ms, to_ms, query, every, dry_run, options, timeout_s)
+    with working(pipeline, f"Backfill of {pipeline}") as work:
+        plan = operation.plan(work)
+        outcome = operation.run(work, plan)
+    done, failures, skipped = outcome.done, outcome.failures, plan.skipped
     if done and not json:
         names = list(dict.fromkeys(name for one in done for name in one.shown_counts))
         table(("query", "batch", *names), [(one.query, one.batch, *map(one.shown_counts.get, names)) for one in done])

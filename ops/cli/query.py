@@ -125,7 +125,7 @@ def _past(
 
 
 def _session() -> SparkSession:
-    from ops.machine.testing import session
+    from ops.machine.small_session import session
 
     return session()
 

@@ -1,4 +1,4 @@
-"""`recover`: show or run each task's recovery plan, or rewind a pipeline."""
+"""`recover`: show or run each task's recovery plan, or take a pipeline to an earlier batch."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def recover(
     pipeline: PipelineName,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plans and change nothing.")] = False,
     to_batch: Annotated[
-        int | None, typer.Option("--to-batch", min=0, help="Rewind to the state after this batch.")
+        int | None, typer.Option("--to-batch", min=0, help="Go back to the state after this batch.")
     ] = None,
     at: At = None,
     query: Annotated[
-        str | None, typer.Option("--query", help="With --to-batch or --at: rewind only this query.")
+        str | None, typer.Option("--query", help="With --to-batch or --at: take only this query back.")
     ] = None,
     json: Json = False,
 ) -> None:
-    """Restore a pipeline's stores to their last commit and restart it, or rewind it to an earlier state.
+    """Restore a pipeline's stores to their last commit and restart it, or take it to an earlier state.
 
     Use it when the driver is dead or hung, or a store is lost. The state is restored to the last commit. Written rows
     stay. If a task cannot be restored, the command shows why each strategy fails, starts nothing, and exits with 1.
@@ -47,7 +47,7 @@ def recover(
     """
     require_one(to_batch, at)
     if to_batch is not None or at is not None:
-        _rewind(pipeline, query, to_batch, at, dry_run=dry_run, json=json)
+        _go_back(pipeline, query, to_batch, at, dry_run=dry_run, json=json)
     elif query is not None:
         raise typer.BadParameter("--query needs --to-batch or --at")
     elif dry_run:
@@ -56,14 +56,14 @@ def recover(
         _recover(pipeline, json=json)
 
 
-def _rewind(
+def _go_back(
     pipeline: str, query: str | None, to_batch: int | None, at: str | None, *, dry_run: bool, json: bool
 ) -> None:
-    from ops.actions.past import rewind_all
+    from ops.actions.past import recover_all_at
 
     settings = settings_of_here()
-    with registry_of(settings) as registry, progress(f"Rewinding {pipeline}") as on_progress:
-        done = rewind_all(
+    with registry_of(settings) as registry, progress(f"Taking {pipeline} back") as on_progress:
+        done = recover_all_at(
             registry,
             settings,
             pipeline,
@@ -79,7 +79,7 @@ def _rewind(
     table(
         (
             "query",
-            "rewound to batch",
+            "back to batch",
             "new batch",
             "offsets to reprocess",
             "keys written",
@@ -89,7 +89,7 @@ def _rewind(
         [(one.query, one.batch, one.as_batch, one.offsets_again, one.puts, one.deletes, one.corrected) for one in done],
     )
     if not dry_run:
-        say(f"Rewound. Continue from there with: rollforward start {pipeline}")
+        say(f"Done. Continue from there with: rollforward start {pipeline}")
 
 
 def _show_plans(pipeline: str, *, json: bool) -> None:

@@ -6,10 +6,9 @@ from typing import Annotated
 
 import typer
 
-from ops.cli import deploy_changes, schedule
-from ops.cli.context import settings_of_here
+from ops.cli import deploy_changes
 from ops.cli.options import Json
-from ops.machine.registry import registry_of
+from ops.cli.work import working
 from ops.terminal.output import answer, say
 from statestore.runtime.logs import only_warnings
 
@@ -32,20 +31,20 @@ def revert(
 
     This is a replacement: it makes a new revision, and keeps today's offsets, state, results and variables.
     """
-    from ops.undo.revert import plan_revert, store_revert
+    from ops.operations.revert import Revert
 
-    settings = settings_of_here()
-    with registry_of(settings) as registry, only_warnings():
-        plan = plan_revert(settings, registry, pipeline, to=to, keeps_undelivered=keep_undelivered)
+    operation, reloads = Revert(to, keep_undelivered), list[str]()
+    with only_warnings():
+        with working(pipeline, f"Planning the revert of {pipeline}") as work:
+            plan = operation.plan(work)
         if not json:
             say("\n".join(plan.lines()))
         row = plan.row
         if not dry_run:
-            row = store_revert(settings, registry, plan)
-            deploy_changes.switch(settings, registry, plan.row)
-
-    changed = row.revision != plan.row.revision
-    dagster = schedule.reload_dagster(settings) if changed else ""
+            title = f"Switching {pipeline} to the new version"
+            with working(pipeline, title, lambda reload: reloads.append(reload.text)) as work:
+                row = operation.run(work, plan)
+    changed, dagster = row.revision != plan.row.revision, "".join(reloads)
     if json:
         outcome = {"dry_run": dry_run, "changed": changed, "revision": row.revision, "dagster": dagster or None}
         answer(plan.to_json() | outcome)

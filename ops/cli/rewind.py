@@ -6,12 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli import schedule
-from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
 from ops.cli.past import time_ms
-from ops.machine.registry import registry_of
-from ops.terminal.output import answer, confirm, progress, say
+from ops.cli.work import working
+from ops.terminal.output import answer, confirm, say
 from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
@@ -89,11 +87,10 @@ def rewind(
 
 
 def _preview(pipeline: str, request: Request) -> RewindPlan:
-    from ops.undo.rewind import preview
+    from ops.operations.rewind import Rewind
 
-    settings = settings_of_here()
-    with registry_of(settings) as registry, progress(f"Planning the rewind of {pipeline}") as on_progress:
-        return preview(settings, registry, pipeline, request, on_progress)
+    with working(pipeline, f"Planning the rewind of {pipeline}") as work:
+        return Rewind(request).plan(work)
 
 
 def _show(plan: RewindPlan, *, json: bool) -> None:
@@ -109,17 +106,17 @@ def _show(plan: RewindPlan, *, json: bool) -> None:
 
 
 def _rewind(pipeline: str, request: Request, *, yes: bool, json: bool) -> None:
-    from ops.undo.rewind import rewind as carry_out
+    from ops.operations.rewind import Rewind
 
+    previewed, dagster = None, list[str]()
     if not yes:
         plan = _preview(pipeline, request)
         say("\n".join(plan.lines()))
         plan.require_accepted()
         confirm(f"Rewind {pipeline}?")
-    settings = settings_of_here()
-    with registry_of(settings) as registry, progress(f"Rewinding {pipeline}") as on_progress:
-        result = carry_out(settings, registry, pipeline, request, on_progress)
-    dagster = "" if result.plan.reverts_to is None else schedule.reload_dagster(settings)
+        previewed = plan.revision
+    with working(pipeline, f"Rewinding {pipeline}", lambda reload: dagster.append(reload.text)) as work:
+        result = Rewind(request).run(work, previewed)
     if json:
         answer({**result.to_json(), "dry_run": False})
         return
@@ -127,18 +124,17 @@ def _rewind(pipeline: str, request: Request, *, yes: bool, json: bool) -> None:
     if yes or result.plan.warnings:
         say("\n".join(result.plan.lines()))
     say("\n".join(result.lines()))
-    if dagster:
-        say(f"Dagster {dagster}")
+    for text in filter(None, dagster):
+        say(f"Dagster {text}")
 
 
 def _abandon(pipeline: str, *, yes: bool, json: bool) -> None:
-    from ops.undo.rewind import abandon
+    from ops.operations.rewind import abandon
 
     if not yes:
         confirm(f"The sinks of {pipeline} may then lack rows. Abandon its rewind?")
-    settings = settings_of_here()
-    with registry_of(settings) as registry:
-        is_partial = abandon(settings, registry, pipeline)
+    with working(pipeline, f"Abandoning the rewind of {pipeline}") as work:
+        is_partial = abandon(work)
     if json:
         answer({"pipeline": pipeline, "abandoned": True, "partly_rewound": is_partial})
     elif is_partial:

@@ -8,7 +8,6 @@ import typer
 
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json, PipelineName
-from ops.local_stack.start import stack_of
 from ops.machine.registry import registry_of
 from ops.terminal.output import answer, progress, say
 
@@ -139,12 +138,7 @@ def show_schedule(found: BackfillSchedule | None, warnings: list[str]) -> None:
 
 def reload_dagster(settings: Settings) -> str:
     """Make the local stack's Dagster reload its definitions; returns what to report, empty if it is not running."""
-    url = stack_of(settings).status().dagster_url
-    if url is None:
-        return ""
-    from ops.dagster.reload import reload_definitions
+    from ops.actions.dagster_reload import reload_local_dagster
 
     with progress("Updating Dagster") as on_progress:
-        on_progress("dagster", "loading the new definitions")
-        loaded = reload_definitions(url)
-    return f"shows it on {url}" if loaded else f"could not load it: reload the definitions on {url}"
+        return reload_local_dagster(settings, on_progress).text

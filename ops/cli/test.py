@@ -79,7 +79,8 @@ def _outcomes(
     strict: bool,
     batch_records: int | None,
 ) -> Iterator[Outcome]:
-    from ops.machine.testing import session, start_guarded_script
+    from ops.machine.small_session import session
+    from ops.machine.testing import start_guarded_script
     from pipelines.testing.case import case_folders, read_files, read_folder, script_files
     from pipelines.testing.run import run_case
     from pipelines.testing.script_case import run_script_case

@@ -126,10 +126,11 @@ def run_backfill(
     """Backfill one query from within a Dagster run, logging its progress.
 
     Raises `InvalidInput` if the range cannot be recomputed, and `Unavailable` if the driver is not running or does not
-    answer.
+    answer, or if a SQL sink does not get the corrections.
     """
     # Loading the definitions must not import the Kafka and RocksDB libraries.
-    from ops.actions.backfill import backfill
+    from ops.operations.backfill import Backfill, ChosenQueries
+    from ops.operations.work import Work
 
     last = ""
 
@@ -139,22 +140,23 @@ def run_backfill(
             last = detail
             log.info(f"{step}: {detail}")
 
-    done = backfill(
-        registry,
-        pipeline,
-        query,
-        from_ms=period[0],
-        to_ms=period[1],
+    options = BackfillOptions(current_tables=config.current_tables, allow_differences=tuple(config.allow_differences))
+    operation = Backfill(
+        *period,
         dry_run=config.dry_run,
+        options=options,
         timeout_s=config.timeout_s,
-        on_progress=progress,
-        on_asked=lambda request: log.info(f"Sent request {request} to the driver of {pipeline}."),
-        published=True,
         await_driver=await_driver,
-        options=BackfillOptions(
-            current_tables=config.current_tables, allow_differences=tuple(config.allow_differences)
-        ),
+        published=True,
     )
+    outcome = operation.run(
+        Work(settings_now(), registry, pipeline, progress),
+        ChosenQueries([query]),
+        on_asked=lambda request: log.info(f"Sent request {request} to the driver of {pipeline}."),
+    )
+    if outcome.failures:
+        raise outcome.failures[0]
+    (done,) = outcome.done
     counts = ", ".join(f"{name} {count}" for name, count in done.shown_counts.items())
     log.info(f"{query.name}, {done.period_from} to {done.period_to}: {counts}.")
     if done.warning:

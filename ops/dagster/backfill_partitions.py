@@ -18,11 +18,11 @@ from collections.abc import Callable, Sequence
 import dagster as dg
 
 from infra.stack import Stack
+from ops.actions.dagster_reload import reload_definitions
 from ops.dagster.backfill import metadata_of
 from ops.dagster.backfill_schedules import declared_schedules
 from ops.dagster.deployed import Deployed, opened, read_deployed, with_outlines
 from ops.dagster.partitions import first_day_ms, results_of
-from ops.dagster.reload import reload_definitions
 from ops.machine.environment import settings_now
 from pipelines.config.settings import Settings
 from pipelines.metastore.data_starts import DataStartRow, DataStarts

@@ -21,7 +21,8 @@ from ops.dagster.deployed import Broken, Deployed
 from ops.dagster.keys import key_part, source_keys, target_key
 from ops.dagster.outline import Column, Program, Result, Store, Target
 from pipelines.config import names
-from pipelines.reads.table_writers import reads_output
+from pipelines.plan.refs import overlaps
+from pipelines.tables.formats import format_named
 
 SHARED = "shared_topics"
 _Edges = Mapping[dg.AssetKey, Sequence[dg.AssetKey]]
@@ -69,7 +70,10 @@ def _table_writers(pipelines: Sequence[Deployed]) -> dict[str, list[dg.AssetKey]
     """The results that write each folder or table from which a query streams, by its URL."""
     results = {each.outline.keys.tables[result.name]: result for each in pipelines for result in each.outline.results}
     tables = {table for result in results.values() for table in result.tables}
-    return {table: [key for key, each in results.items() if reads_output(table, each.outputs)] for table in tables}
+    return {
+        table: [key for key, each in results.items() if any(overlaps(table, output) for output in each.outputs)]
+        for table in tables
+    }
 
 
 def _inputs(result: Result, upstream: Mapping[str, Sequence[dg.AssetKey]]) -> list[dg.AssetKey]:
@@ -202,7 +206,7 @@ def _target(pipeline: Deployed, result: Result, target: Target) -> dg.AssetSpec:
             f"The write is {markdown.text(target.guarantee)}: {markdown.text(target.reason)}."
         ),
         group_name=pipeline.name,
-        kinds={"deltalake" if target.kind == "delta" else key_part(target.kind)[:50]},
+        kinds={format_named(target.kind).icon or key_part(target.kind)[:50]},
         metadata={"target": target.name, "guarantee": target.guarantee, "repeated writes": target.repeated},
     )
 

@@ -1,7 +1,7 @@
 """The module that Dagster's webserver and daemon load: `dagster-webserver -m ops.dagster.definitions`.
 
 Assets are read from the metastore when the code location loads, so a new pipeline appears at the next reload
-(`ops.dagster.reload`, or the button in Dagster). Sensors read the metastore at every tick and need no reload. Loading
+(`ops.actions.dagster_reload`, or the button in Dagster). Sensors read the metastore at every tick and need no reload. Loading
 starts no process, and needs neither Java nor Kafka.
 """
 

@@ -11,12 +11,11 @@ from pathlib import Path
 import dagster as dg
 from pydantic import Field
 
-from infra.stack import Stack
+from ops.actions.dagster_reload import Reload, reload_local_dagster
 from ops.dagster.deployed import Deployed, current
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.jobs import LAUNCH_OP, launch_pipeline
 from ops.dagster.maintenance import TAGS
-from ops.dagster.reload import reload_definitions
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PIPELINE_TAG, run_in_progress
 from ops.machine.environment import settings_now
@@ -42,8 +41,12 @@ def project_folder(settings: Settings) -> Path:
 
 def reload_location(context: dg.OpExecutionContext, settings: Settings) -> None:
     """Reload the local stack's code location. With any other Dagster, log a request to reload it by hand."""
-    url = Stack(settings.home).status().dagster_url
-    if url is None or not reload_definitions(url):
+    log_reload(context, reload_local_dagster(settings))
+
+
+def log_reload(context: dg.OpExecutionContext, done: Reload) -> None:
+    """Ask for a reload by hand, unless that is done."""
+    if not done.is_loaded:
         context.log.info("Reload this code location to see the changes")
 
 

@@ -7,22 +7,25 @@ A run is a preview unless `confirm` repeats the pipeline's name. The preview's p
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 from pydantic import Field
 
+from ops.actions.dagster_reload import Reload
 from ops.dagster import markdown
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.links import REVERT_JOB, REVERT_OP, REWIND_JOB, REWIND_OP, launchpad_link
-from ops.dagster.project import reload_location
+from ops.dagster.project import log_reload
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import progress_log, tag_run
 from ops.machine.environment import settings_now
-from pipelines.config.settings import Settings
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.registry import PipelineDefinition
 from statestore.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from ops.operations.work import Work
 
 # The time of a rewind grows with the state.
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "86400"}
@@ -65,18 +68,18 @@ class RewindConfig(ConfirmedConfig):
 def revert_op(context: dg.OpExecutionContext, config: RevertConfig) -> dict[str, Any]:
     """Revert the pipeline, or preview that. A revert that would be rejected fails the preview too."""
     # Loading the definitions must not load Kafka's library.
-    from ops.undo.revert import plan_revert, revert
+    from ops.operations.revert import Revert
 
-    name, settings = config.pipeline, settings_now()
-    with as_dagster_failure(), current(settings) as registry:
-        row = _pipeline(registry, config)
-        plan = plan_revert(settings, registry, name, to=config.to or None, keeps_undelivered=config.keep_undelivered)
+    operation = Revert(config.to or None, config.keep_undelivered)
+    with _working(context, config) as work:
+        plan = operation.plan(work, config.previewed_revision or None)
+        row = plan.row
         if not config.confirm:
-            link = launchpad_link(REVERT_JOB, REVERT_OP, _confirmed(config, row, to=plan.target.number))
+            link = launchpad_link(REVERT_JOB, REVERT_OP, _confirmed(config, row.revision, to=plan.target.number))
             _report_preview(context, plan.lines(), f"[Confirm the revert]({link})")
             return plan.to_json()
-        with _changing(context, settings, registry, row):
-            revision = revert(settings, registry, plan, progress_log(context)).revision
+        _before_change(context, row)
+        revision = operation.run(work, plan).revision
     _report(context, "unchanged" if revision == row.revision else "reverted", plan.lines())
     return {**plan.to_json(), "revision": revision}
 
@@ -84,44 +87,46 @@ def revert_op(context: dg.OpExecutionContext, config: RevertConfig) -> dict[str,
 @dg.op(name=REWIND_OP, description="Takes a pipeline's state, offsets and tables back to a restore point.")
 def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str, Any]:
     """Rewind the pipeline, or preview that. A rewind that would be rejected fails the preview too."""
+    from ops.operations.rewind import Rewind
     from ops.undo.plan import Request
-    from ops.undo.rewind import preview, rewind
 
-    name, settings, on_progress = config.pipeline, settings_now(), progress_log(context)
-    with as_dagster_failure(), current(settings) as registry:
-        row = _pipeline(registry, config)
+    with _working(context, config) as work:
+        row = work.definition()
         target = _time_ms(config.at), config.before_revision or None, config.revert
         request = Request(*target, config.allow_repeats, tuple(config.queries), tuple(config.allow_differences))
         if not request.has_target and row.rewind is None:
             raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
         if not config.confirm:
-            plan = preview(settings, registry, name, request, on_progress)
-            accepted = _confirmed(config, row, allow_repeats=bool(plan.repeats), allow_differences=plan.differs)
+            plan = Rewind(request).plan(work)
+            accepted = _confirmed(
+                config, plan.revision, allow_repeats=bool(plan.repeats), allow_differences=plan.differs
+            )
             link = launchpad_link(REWIND_JOB, REWIND_OP, accepted)
             twice = f", and write the later rows of {', '.join(plan.repeats)} twice" if plan.repeats else ""
             lossy = f", and accept that {', '.join(plan.differs)} can lose rows" if plan.differs else ""
             _report_preview(context, plan.lines(), f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})")
             return plan.to_json()
-        with _changing(context, settings, registry, row):
-            done = rewind(settings, registry, name, request, on_progress)
+        _before_change(context, row)
+        done = Rewind(request).run(work, config.previewed_revision or None)
     _report(context, "rewound", [*done.plan.lines(), *done.lines()])
     return done.to_json()
 
 
-def _pipeline(registry: Registry, config: ConfirmedConfig) -> PipelineDefinition:
-    """The run's pipeline. Raises `InvalidInput` if the run has a confirmation that does not fit it."""
-    row = registry.pipeline(config.pipeline)
-    if config.confirm not in ("", row.name):
-        raise InvalidInput("confirm is not the pipeline's name", pipeline=row.name, hint="leave it empty for a preview")
-    # An unfinished rewind may have made the new revision itself.
-    if config.previewed_revision not in (0, row.revision) and row.rewind is None:
-        raise InvalidInput(
-            "the pipeline has changed since the preview",
-            previewed_revision=config.previewed_revision,
-            revision=row.revision,
-            hint="see its job asset, and make a new preview",
-        )
-    return row
+@contextmanager
+def _working(context: dg.OpExecutionContext, config: ConfirmedConfig) -> Iterator["Work"]:
+    """What the run's operation works with. Raises `InvalidInput` if the run has a confirmation of another pipeline."""
+    from ops.operations.work import Work
+
+    def on_reload(done: Reload) -> None:
+        context.log.info(f"Revision {registry.pipeline(name).revision} of {name} is deployed")
+        log_reload(context, done)
+
+    settings = settings_now()
+    with as_dagster_failure(), current(settings) as registry:
+        name = registry.pipeline(config.pipeline).name
+        if config.confirm not in ("", name):
+            raise InvalidInput("confirm is not the pipeline's name", pipeline=name, hint="leave it empty for a preview")
+        yield Work(settings, registry, name, progress_log(context), on_reload)
 
 
 def _time_ms(text: str) -> int | None:
@@ -135,27 +140,17 @@ def _time_ms(text: str) -> int | None:
     return int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000)
 
 
-def _confirmed(config: ConfirmedConfig, row: PipelineDefinition, **planned: object) -> dict[str, object]:
+def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object) -> dict[str, object]:
     """The configuration that carries out what a preview has shown."""
-    fields = {**config.model_dump(), **planned, "confirm": row.name, "previewed_revision": row.revision}
+    fields = {**config.model_dump(), **planned, "confirm": config.pipeline, "previewed_revision": revision}
     return {name: value for name, value in fields.items() if value}
 
 
-@contextmanager
-def _changing(
-    context: dg.OpExecutionContext, settings: Settings, registry: Registry, row: PipelineDefinition
-) -> Iterator[None]:
-    """Keep the sensors away from the pipeline, and afterwards show any new revision."""
+def _before_change(context: dg.OpExecutionContext, row: PipelineDefinition) -> None:
+    """Keep the sensors away from the pipeline."""
     if row.is_wanted:
         require_lasting_machine(context.instance)
     tag_run(context, row.name)
-    try:
-        yield
-    finally:
-        # The code is deployed even if a later step has failed.
-        if (revision := registry.pipeline(row.name).revision) != row.revision:
-            context.log.info(f"Revision {revision} of {row.name} is deployed")
-            reload_location(context, settings)
 
 
 def _report_preview(context: dg.OpExecutionContext, lines: Sequence[str], link: str) -> None:

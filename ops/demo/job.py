@@ -14,8 +14,8 @@ from ops.demo.expected import RowsByKey, closed_days, destinations
 from ops.scripts.deploy import Deployment, deploy_script
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
-from pipelines.reads.script_results import committed_files
 from pipelines.scripts.deployment.definition import Request
+from pipelines.tables.local import committed_files
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
 

@@ -21,7 +21,7 @@ import pandas as pd
 
 from infra.s3 import BUCKET
 from infra.stack import MADE_BY_UP
-from ops.dagster.reload import reload_definitions
+from ops.actions.dagster_reload import reload_definitions
 from ops.demo import compare, flights, job, runs
 from ops.demo.scenario import PIPELINE, WAIT_S, Scenario
 from ops.demo.steps import Step, StepPrinter
@@ -179,7 +179,7 @@ def _deploy_script(printer: StepPrinter, settings: Settings, registry: Registry,
     with printer.step(f"Deploy {job.SCRIPT.name}, a PySpark job with no Rollforward import") as step:
         deployment = job.deploy(settings, registry)
         set_desired_state(job.PIPELINE, RUNNING, settings, registry)
-        step.details += [f"{q.name} to {q.sink.split()[0]}, {q.guarantee}" for q in deployment.script.queries]
+        step.details += [f"{q.name} to {q.declared.sink.label}, {q.guarantee}" for q in deployment.script.queries]
         if reload_definitions(dagster_url, timeout_s=WAIT_S):
             step.details.append("Dagster shows both pipelines")
         runs.pause_schedules(dagster_url, PAUSED_JOBS)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
-from ops.dagster.reload import ask_graphql
+from ops.actions.dagster_reload import ask_graphql
 from statestore.errors import Unavailable
 
 SUCCESS = "SUCCESS"

@@ -8,27 +8,20 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from infra.java import find_java
-from ops.machine.environment import cache_folder, script_jars, settings_now
-from pipelines.testing.session import script_session, small_session
+from ops.machine.environment import script_jars
+from ops.machine.small_session import java_home
+from pipelines.testing.session import script_session
 
 if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
-
     from pipelines.script_runtime.hosting.deletions import Deletions
     from pipelines.testing.scripts import ScriptUnderTest
-
-
-def session() -> SparkSession:
-    """The shared Spark session, started on first use. It needs only Java."""
-    return small_session(_java_home())
 
 
 def start_script(script: Path | str, *arguments: str) -> ScriptUnderTest:
     """Run a PySpark script up to its first wait, in a session of its own. Downloads Spark's Kafka connector once."""
     from pipelines.testing.scripts import ScriptUnderTest
 
-    return ScriptUnderTest(script_session(_java_home(), _connector()), script, arguments)
+    return ScriptUnderTest(script_session(java_home(), _connector()), script, arguments)
 
 
 def start_guarded_script(script: Path, warn: Callable[[str], None]) -> ScriptUnderTest:
@@ -63,9 +56,3 @@ def _guard() -> Deletions:
 @cache
 def _connector() -> list[Path]:
     return script_jars()
-
-
-@cache
-def _java_home() -> Path:
-    """The Java home. Cached, because finding it starts a JVM, which takes longer than a test case."""
-    return settings_now().java_home or find_java(cache_folder()).home

@@ -39,7 +39,7 @@ from statestore.errors import FAULT_FIELD, Fault, fault_in
 
 _ERROR_FIELD = re.compile(r" error=`(.*?)`(?= \w+=`|; |$)", re.DOTALL)
 _KAFKA_DOWN = "Kafka does not answer."
-_FINISHED_WITH_FAILED_WRITE = "Finished, a write failed"
+
 _REFUSALS = (Fault.AUTHENTICATION, Fault.AUTHORIZATION, Fault.TLS)
 # How long a pipeline may wait for a driver, and how long a driver may take to start, before it counts as failing.
 WAITING_S_MAX = 120.0
@@ -86,6 +86,7 @@ class Verdict:
     `driver` is the live driver's row. `fault` is set if the cause lies with a dependency. `recovery` says how long a
     recovery would take, if that is known. `stalled` are the queries that are late, stalled or hung. `failure` is
     set if it is failing because of its driver's error or death. `warnings` are those that stand until rows are repaired.
+    `has_failed_write`: the live or finished driver reports a write whose error a `foreachBatch` function has caught.
     """
 
     pipeline: str
@@ -101,18 +102,12 @@ class Verdict:
     stalled: tuple[str, ...] = ()
     failure: Failure | None = None
     warnings: tuple[StandingWarning, ...] = ()
+    has_failed_write: bool = False
 
     @property
     def problem(self) -> ErrorRecord:
         """The cause as data. It can quote records and code, so it is not for the read-only token."""
         return ErrorRecord.from_text(self.cause) if self.failure is None else self.failure.error
-
-    @property
-    def has_failed_write(self) -> bool:
-        """Whether the live or finished driver reports a write whose error a `foreachBatch` function has caught."""
-        if self.state is State.FINISHED:
-            return self.headline == _FINISHED_WITH_FAILED_WRITE
-        return self.driver is not None and (self.driver.progress or {}).get("trouble") == Trouble.FAILED_WRITE
 
     @property
     def behind(self) -> str:
@@ -188,13 +183,14 @@ def verdicts(
         lag = lags[row.name]
         reasons = letters.get(row.name)
         kafka = _kafka_problem(seen, lag, is_kafka_down=is_kafka_down)
+        kafka_cause = "" if kafka is None else kafka.cause
         live = driver if seen.alive else None
         queries = judged_queries(settings, registry, row, live, lag) if live and seen.state == RUNNING else []
         stalled = tuple(facts.query for facts, condition in queries if condition >= Condition.LATE)
         outcome = (
-            _rewinding(row, cause, kafka)
-            or _not_wanted(seen, state, cause, kafka)
-            or _with_restore(_failure(seen, state, cause, restart, kafka, stored), seen, live)
+            _rewinding(row, cause, kafka_cause)
+            or _not_wanted(seen, state, cause, kafka_cause)
+            or _with_restore(_failure(seen, state, cause, restart, kafka_cause, stored), seen, live)
             or _unproven_restart(registry, seen, restart, lag, stored)
             or _stuck_start(registry, row, state, seen, driver, latest)
             or _warning(settings, seen, state, cause, lag, reasons, queries)
@@ -203,7 +199,8 @@ def verdicts(
             or (Health.OK, state.capitalize(), cause)
         )
         warnings = tuple(standing[row.name])
-        health, headline, cause = _standing(row, outcome, warnings) or outcome
+        standing_outcome = _standing(row, outcome, warnings)
+        health, headline, cause = standing_outcome or outcome
         failure = None
         # Without its agent, no attempt follows, and that is the more urgent cause.
         if isinstance(outcome, _DriverFails) and driver is not None and (is_up(seen) or not agents.problem(row.name)):
@@ -211,10 +208,14 @@ def verdicts(
             failure = with_way_back(failure, row)
         estimate_s = estimated_s(live)
         recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
-        line = " ".join(FAULT_FIELD.sub("", cause).split())
+        # Only a driver's or an agent's error, which is stored as text, has its fault in a field.
+        fault, line = fault_in(cause), " ".join(FAULT_FIELD.sub("", cause).split())
+        # A problem of Kafka is part of the cause, unless the script has finished or a standing warning takes its place.
+        if kafka is not None and standing_outcome is None and (row.rewind is not None or state != FINISHED):
+            fault = fault or kafka.fault
         found[row.name] = Verdict(
             *(row.name, state, health, headline, line, lag, reasons, live),
-            *(fault_in(cause), recovery, stalled, failure, warnings),
+            *(fault, recovery, stalled, failure, warnings, _has_failed_write(seen, state, live)),
         )
     return dict(sorted(found.items()))
 
@@ -227,16 +228,26 @@ def _is_kafka_down(settings: Settings, lags: Mapping[str, PipelineLag]) -> bool:
     return all(lag.is_kafka_down for lag in lags.values())
 
 
-def _kafka_problem(seen: PipelineStatus, lag: PipelineLag, *, is_kafka_down: bool) -> str:
-    """Why this process cannot read the pipeline's topics, with the field `fault`; empty if it can."""
-    if fault_in(lag.error) not in _REFUSALS:
+def _has_failed_write(seen: PipelineStatus, state: State, live: DriverRow | None) -> bool:
+    if state is State.FINISHED:
+        return bool(seen.error)
+    return live is not None and (live.progress or {}).get("trouble") == Trouble.FAILED_WRITE
+
+
+class _KafkaProblem(NamedTuple):
+    cause: str
+    fault: Fault
+
+
+def _kafka_problem(seen: PipelineStatus, lag: PipelineLag, *, is_kafka_down: bool) -> _KafkaProblem | None:
+    """Why this process cannot read the pipeline's topics; None if it can."""
+    if (fault := fault_in(lag.error)) is None or fault not in _REFUSALS:
         outlook = " The pipeline continues when Kafka is back." if seen.desired == RUNNING else ""
-        return f"{_KAFKA_DOWN} fault=`{Fault.UNREACHABLE}`{outlook}" if is_kafka_down else ""
+        return _KafkaProblem(f"{_KAFKA_DOWN}{outlook}", Fault.UNREACHABLE) if is_kafka_down else None
     # The driver may have other credentials, or connections from before a change.
     driver = f"The driver reports: {seen.error}" if seen.error else "The driver reports no error."
-    return (
-        f"{_sentence(lag.error)}. This happened while reading the status. {driver if seen.alive or seen.error else ''}"
-    )
+    driver = driver if seen.alive or seen.error else ""
+    return _KafkaProblem(f"{_sentence(lag.error)}. This happened while reading the status. {driver}", fault)
 
 
 def _recent_restart(driver: DriverRow | None, latest: RestartRow | None) -> RestartRow | None:
@@ -454,7 +465,7 @@ def _warning(
         runbook = "See `rollforward runbook RollforwardCommitStalled`."
         return Health.WARNING, "Running, in an overdue batch", f"{cause} {runbook}"
     if state == FINISHED and seen.error:
-        return Health.WARNING, _FINISHED_WITH_FAILED_WRITE, _sentence(seen.error)
+        return Health.WARNING, "Finished, a write failed", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.FAILED_WRITE:
         return Health.WARNING, f"{headline}, a write fails", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.THROTTLED:

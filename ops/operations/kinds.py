@@ -1,59 +1,49 @@
-"""The request of each kind of operation, and its work. The results are those of the commands' `--json`."""
+"""The HTTP request of each kind of operation. The results are those of the commands' `--json`."""
 
 from __future__ import annotations
 
-import uuid
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
-from ops.actions import backfill, recover, snapshots
-from ops.actions.sql_sinks import await_sql_sinks
+from ops.actions import recover, snapshots
+from ops.actions.backfill import require_aligned
 from ops.drivers import control
 from ops.drivers.recovery_wait import NotRecovered, await_progress
-from ops.machine.environment import Progress
 from ops.observability.report_text import cause_line
 from ops.observability.verdict import verdicts
-from ops.undo import revert, rewind
+from ops.operations.backfill import Backfill
+from ops.operations.revert import Revert
+from ops.operations.rewind import Rewind
+from ops.operations.work import Work
 from ops.undo.plan import Request
-from pipelines.config.settings import Settings
-from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.plan.backfills import BackfillOptions, BackfillPlan
+from pipelines.plan.backfills import BackfillOptions
 from statestore.errors import InvalidInput, Unrecoverable
 
 _NO_PROGRESS_S = 300.0
 # Without a time zone, a time is in UTC.
 _Time = Annotated[datetime, AfterValidator(lambda at: at.replace(tzinfo=at.tzinfo or UTC).astimezone(UTC))]
 _Result = dict[str, Any]
+_PREVIEWED = "The `revision` that a dry run has returned. The operation fails if the pipeline now has another."
 
 
 def _ms(at: datetime) -> int:
     return round(at.timestamp() * 1000)
 
 
-@dataclass(frozen=True)
-class Work:
-    """What the operation `id` runs with."""
-
-    id: str
-    settings: Settings
-    registry: Registry
-    row: PipelineDefinition
-    on_progress: Progress
-
-    def await_progress(self) -> None:
-        """Wait until every query has made progress. Raises `NotRecovered` with the pipeline's own error."""
-        on_wait = partial(self.on_progress, self.row.name, "waiting for every query to make progress")
-        try:
-            await_progress(self.settings, self.registry, self.row, timeout_s=_NO_PROGRESS_S, on_wait=on_wait)
-        except NotRecovered as error:
-            verdict = verdicts(self.settings, self.registry, [self.row.name]).get(self.row.name)
-            cause = error.message if verdict is None else cause_line(verdict)
-            hint = f"see `rollforward status {self.row.name}`"
-            raise NotRecovered(f"the pipeline makes no progress: {cause}", hint=hint) from error
+def _await_progress(work: Work) -> None:
+    """Wait until every query has made progress. Raises `NotRecovered` with the pipeline's own error."""
+    on_wait = partial(work.on_progress, work.pipeline, "waiting for every query to make progress")
+    try:
+        await_progress(work.settings, work.registry, work.definition(), timeout_s=_NO_PROGRESS_S, on_wait=on_wait)
+    except NotRecovered as error:
+        verdict = verdicts(work.settings, work.registry, [work.pipeline]).get(work.pipeline)
+        cause = error.message if verdict is None else cause_line(verdict)
+        hint = f"see `rollforward status {work.pipeline}`"
+        raise NotRecovered(f"the pipeline makes no progress: {cause}", hint=hint) from error
 
 
 class OperationIn(BaseModel):
@@ -63,7 +53,7 @@ class OperationIn(BaseModel):
     # What to do after its server has died. None if another server continues it.
     interrupted_hint: ClassVar[str | None] = "begin it again, with another idempotency key"
 
-    def check(self, registry: Registry, row: PipelineDefinition) -> None:
+    def check(self, work: Work) -> None:
         """Raise `InvalidInput` for what is quick to see."""
 
     def run(self, work: Work) -> _Result:
@@ -77,9 +67,9 @@ class StartIn(OperationIn):
     kind: Literal["start"]
 
     def run(self, work: Work) -> _Result:
-        pid = control.start(work.settings, work.registry, work.row.name, on_progress=work.on_progress)
-        work.await_progress()
-        return {"pipeline": work.row.name, "pid": pid}
+        pid = control.start(work.settings, work.registry, work.pipeline, on_progress=work.on_progress)
+        _await_progress(work)
+        return {"pipeline": work.pipeline, "pid": pid}
 
 
 class StopIn(OperationIn):
@@ -88,7 +78,7 @@ class StopIn(OperationIn):
     kind: Literal["stop"]
 
     def run(self, work: Work) -> _Result:
-        return {"pipeline": work.row.name, "was_running": control.stop(work.settings, work.registry, work.row.name)}
+        return {"pipeline": work.pipeline, "was_running": control.stop(work.settings, work.registry, work.pipeline)}
 
 
 class SnapshotIn(OperationIn):
@@ -97,7 +87,7 @@ class SnapshotIn(OperationIn):
     kind: Literal["snapshot"]
 
     def run(self, work: Work) -> _Result:
-        return {"pipeline": work.row.name, "tasks": snapshots.take_all(work.registry, work.row.name, work.on_progress)}
+        return {"pipeline": work.pipeline, "tasks": snapshots.take_all(work.registry, work.pipeline, work.on_progress)}
 
 
 class RecoverIn(OperationIn):
@@ -106,12 +96,12 @@ class RecoverIn(OperationIn):
     kind: Literal["recover"]
 
     def run(self, work: Work) -> _Result:
-        target = work.settings, work.registry, work.row.name
+        target = work.settings, work.registry, work.pipeline
         done = recover.recover(*target, recover.plans_if_down(*target, work.on_progress) or [], work.on_progress)
         if done.lost:
-            hint = f"`rollforward recover {work.row.name} --dry-run` shows why"
+            hint = f"`rollforward recover {work.pipeline} --dry-run` shows why"
             raise Unrecoverable("the committed state cannot be restored", tasks=", ".join(done.lost), hint=hint)
-        work.await_progress()
+        _await_progress(work)
         return asdict(done)
 
 
@@ -131,49 +121,35 @@ class BackfillIn(OperationIn):
     allow_differences: list[str] = Field([], description="Each as [PIPELINE.]QUERY.")
     timeout_s: float = Field(3600.0, ge=1, le=7 * 86_400, description="How long to wait for each query.")
 
-    def check(self, registry: Registry, row: PipelineDefinition) -> None:
+    def check(self, work: Work) -> None:
         if self.all and self.query is not None:
             raise InvalidInput("`all` cannot be combined with `query`")
         if self.start >= self.end:
             raise InvalidInput("time range is empty", hint="`end` is exclusive, and must be later than `start`")
-        for plan in self._plans(registry, row):
-            backfill.require_aligned(plan, _ms(self.start), _ms(self.end), self._options)
+        operation = self._operation()
+        for query in operation.plan(work).queries:
+            require_aligned(query, operation.from_ms, operation.to_ms, operation.options)
 
     def run(self, work: Work) -> _Result:
-        name, plans = work.row.name, self._plans(work.registry, work.row)
-        run = partial(backfill.backfill, work.registry, name, from_ms=_ms(self.start), to_ms=_ms(self.end))
-        run = partial(run, dry_run=self.dry_run, timeout_s=self.timeout_s, options=self._options, await_driver=True)
-        done, failures = [], []
-        for plan in plans:
-            # A server that continues the operation derives the same id, and so joins the driver's work.
-            request_id = uuid.uuid5(uuid.UUID(work.id), plan.name).hex
-            try:
-                done.append(run(plan, on_progress=work.on_progress, request_id=request_id, settings=work.settings))
-            except InvalidInput as error:
-                failures.append(error)
-        if len(failures) > 1:
-            raise InvalidInput("\n".join(map(str, failures)))
-        if failures:
-            raise failures[0]
-        if not (self.dry_run or self.into):
-            await_sql_sinks(
-                work.settings, work.registry, work.row, [plan.name for plan in plans], self.timeout_s, work.on_progress
-            )
-        is_default = not (self.query or self.into)
+        operation = self._operation()
+        plan = operation.plan(work)
+        outcome = operation.run(work, plan)
+        if len(outcome.failures) > 1:
+            raise InvalidInput("\n".join(map(str, outcome.failures)))
+        if outcome.failures:
+            raise outcome.failures[0]
         return {
-            "pipeline": name,
+            "pipeline": work.pipeline,
             "dry_run": self.dry_run,
-            "queries": [each.to_json() for each in done],
-            "skipped": backfill.skipped_queries(work.row, plans) if is_default else {},
-            "warnings": [each.warning for each in done if each.warning],
+            "queries": [each.to_json() for each in outcome.done],
+            "skipped": plan.skipped,
+            "warnings": [each.warning for each in outcome.done if each.warning],
         }
 
-    @property
-    def _options(self) -> BackfillOptions:
-        return BackfillOptions(self.into, self.time_column, self.current_tables, tuple(self.allow_differences))
-
-    def _plans(self, registry: Registry, row: PipelineDefinition) -> list[BackfillPlan]:
-        return backfill.periods_of(registry, row.name, self.query, self._options, every=self.all)
+    def _operation(self) -> Backfill:
+        options = BackfillOptions(self.into, self.time_column, self.current_tables, tuple(self.allow_differences))
+        what = _ms(self.start), _ms(self.end), self.query, self.all
+        return Backfill(*what, self.dry_run, options, self.timeout_s, await_driver=True)
 
 
 class RewindIn(OperationIn):
@@ -188,13 +164,14 @@ class RewindIn(OperationIn):
     queries: list[str] = Field([], description="Rewind only these queries. Empty for all.")
     allow_differences: list[str] = Field([], description="Queries that may lose rows, each as `[PIPELINE.]QUERY`.")
     dry_run: bool = False
+    previewed_revision: int | None = Field(None, ge=1, description=_PREVIEWED)
 
-    def check(self, registry: Registry, row: PipelineDefinition) -> None:
+    def check(self, work: Work) -> None:
         self._request()
 
     def run(self, work: Work) -> _Result:
-        action = rewind.preview if self.dry_run else rewind.rewind
-        outcome = action(work.settings, work.registry, work.row.name, self._request(), work.on_progress)
+        operation = Rewind(self._request())
+        outcome = operation.plan(work) if self.dry_run else operation.run(work, self.previewed_revision)
         return {**outcome.to_json(), "dry_run": self.dry_run}
 
     def _request(self) -> Request:
@@ -210,11 +187,12 @@ class RevertIn(OperationIn):
     to: int | None = Field(None, ge=1)
     keep_undelivered: bool = False
     dry_run: bool = False
+    previewed_revision: int | None = Field(None, ge=1, description=_PREVIEWED)
 
     def run(self, work: Work) -> _Result:
-        target = work.settings, work.registry
-        plan = revert.plan_revert(*target, work.row.name, to=self.to, keeps_undelivered=self.keep_undelivered)
-        row = plan.row if self.dry_run else revert.revert(*target, plan, work.on_progress)
+        operation = Revert(self.to, self.keep_undelivered)
+        plan = operation.plan(work, self.previewed_revision)
+        row = plan.row if self.dry_run else operation.run(work, plan)
         changed = row.revision != plan.row.revision
         return {**plan.to_json(), "dry_run": self.dry_run, "changed": changed, "revision": row.revision}
 

@@ -22,8 +22,9 @@ from sqlalchemy.exc import InterfaceError, OperationalError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from ops.machine.environment import Progress
-from ops.operations.kinds import AnyOperationIn, OperationIn, Work
+from ops.operations.kinds import AnyOperationIn, OperationIn
 from ops.operations.table import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, OperationRow, OperationTable
+from ops.operations.work import Work
 from pipelines.config.secrets import Secrets
 from pipelines.config.settings import Settings
 from pipelines.metastore.api import error_fields
@@ -54,7 +55,7 @@ class Operations:
         definition, fields = self._registry.pipeline(pipeline), request.model_dump(mode="json")
         key, owner = key or uuid.uuid4().hex, uuid.uuid4().hex
         if self._table.find(pipeline=definition.name, key=key) is None:
-            request.check(self._registry, definition)
+            request.check(Work(self._settings, self._registry, definition.name))
             self._table.add(definition, key, fields, owner)
             reach("operation.stored")
         row = self._table.find(pipeline=definition.name, key=key)
@@ -115,7 +116,7 @@ class Operations:
         definition = self._registry.pipeline(row.pipeline)
         if definition.deployed_at != row.deployed_at:
             raise InvalidInput("the pipeline was dropped after the operation began", pipeline=row.pipeline)
-        work = Work(row.id, self._settings, self._registry, definition, on_progress)
+        work = Work(self._settings, self._registry, definition.name, on_progress, id=row.id)
         return _REQUEST.validate_python(row.request).run(work)
 
     def _store(self, row: OperationRow, **values: Any) -> bool:

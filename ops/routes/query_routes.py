@@ -72,7 +72,7 @@ def query_routes(settings: Settings) -> APIRouter:
 
 
 def _spark() -> SparkSession:
-    from ops.machine.testing import session
+    from ops.machine.small_session import session
 
     return session()
 

@@ -17,9 +17,9 @@ from ops.machine.environment import Progress, driver_environment, with_jars, wit
 from ops.machine.jvm_output import filtered_stderr
 from ops.mailbox import client
 from ops.mailbox.tables import EXPORT
+from pipelines.config.masking import without_secrets
 from pipelines.config.secrets import Secrets
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import without_secrets
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query, script_names

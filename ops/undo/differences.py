@@ -8,8 +8,8 @@ from dataclasses import replace
 from ops.actions.backfill_readers import sql_sink_folders, sql_sinks_of
 from ops.actions.script_process import ScriptProcess
 from ops.undo.plan import Difference
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import Effect, SinkPlan
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.backfills import NONE
@@ -33,7 +33,7 @@ def judged(script: ScriptProcess, record: QueryRecord, since_ms: int) -> tuple[R
         reasons = [f"the Delta table {each}, which it joins, has had rows changed since the point" for each in changed]
         verdict = verdict.after(record.verdict)
     elif (verdict := record.verdict) is not None:
-        reasons = [_UNCHECKED.format(each.location) for each in verdict.joins if each.is_delta]
+        reasons = [_UNCHECKED.format(each.location) for each in verdict.joins if each.has_versions]
     else:
         return ReplayVerdict(), [_UNJUDGED]
     return verdict, [*(cause.text for cause in verdict.against_rewinds), *reasons]
@@ -56,7 +56,7 @@ def with_verdicts(script: ScriptProcess) -> PipelineDefinition:
 
 def join_notes(verdict: ReplayVerdict) -> list[str]:
     """What the plan says of the static sides whose history is not known."""
-    names = dict.fromkeys(each.location or "a table" for each in verdict.joins if not each.is_delta)
+    names = dict.fromkeys(each.location or "a table" for each in verdict.joins if not each.has_versions)
     return [f"the replay joins today's rows of {', '.join(names)}"] if names else []
 
 
@@ -72,7 +72,7 @@ def cut_back_tables(settings: Settings, row: PipelineDefinition, query: str, sin
     """The locations of the query's tables that lack rows until its replay has caught up."""
     if row.script is None:
         copies = [] if keeps_rows(row, query, sink) else sql_sinks_of(row, query)
-        return [location for _, location in sql_sink_folders(copies, settings)]
+        return [each.location for each in sql_sink_folders(copies, settings)]
     record = _record(row, query)
     is_replaced = sink.effect is Effect.RESENT and record.output_mode == "complete"
     return record.outputs if sink.removes_rows or is_replaced else ()

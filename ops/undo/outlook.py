@@ -6,14 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ops.actions.rewind_readers import spark_readers
 from ops.actions.rewind_sinks import plain_sink_plan
 from ops.actions.rewind_sql_sinks import sql_copies
 from ops.undo.differences import cut_back_tables, keeps_rows, of_joiners
 from pipelines.admin.on_spark.points import KEEPS_NO_CHECKPOINT
-from pipelines.admin.rewind import topic_readers, why_not_rewritable
+from pipelines.admin.past_commit import why_not_rewritable
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.pipeline_body import StageEntry, empty_body
 from pipelines.metastore.registry import PipelineDefinition, Registry, definition_of
@@ -21,7 +20,7 @@ from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.sql_replay import sql_verdict
 from pipelines.scripts.deployment.definition import Inspection, QueryRecord
-from pipelines.scripts.deployment.lineage import deployed_queries, stream_readers
+from pipelines.scripts.deployment.lineage import spark_readers, stream_readers, table_writers, topic_readers
 from statestore.kafka.admin import Admin
 
 REPEATS, DIFFERENCES = "--allow-repeats", "--allow-differences"
@@ -105,9 +104,11 @@ def _of_script(
         return _outlook(
             settings, rows, name, record.topic, verdict, sink, f"its function {unsafe}" if unsafe else _STAY
         )
+    if verdict.sink_obstacle:
+        return Outlook(obstacle=verdict.sink_obstacle)
     if readers := [each.name for location in record.outputs for each in stream_readers(rows, location)]:
         return Outlook(obstacle=f"its sink is the source of {', '.join(readers)}")
-    writers = (each for each in deployed_queries(rows) if not set(record.outputs).isdisjoint(each.record.outputs))
+    writers = (each for location in record.outputs for each in table_writers(rows, location))
     if others := [each.name for each in writers if (each.pipeline, each.record.name) != (rows[0].name, name)]:
         return Outlook(obstacle=f"its sink is also written by {', '.join(others)}")
     return _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
@@ -153,5 +154,5 @@ def _outlook(
 def _risks(verdict: ReplayVerdict) -> Iterator[str]:
     if Cause.RATE_LIMIT in verdict.causes:
         yield "maxOffsetsPerTrigger would split the replay of several partitions"
-    if tables := ", ".join(each.location for each in verdict.joins if each.is_delta):
+    if tables := ", ".join(each.location for each in verdict.joins if each.has_versions):
         yield f"{tables} has changed since the restore point"

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
 from ops.terminal.output import counted, timestamp
-from pipelines.delivery.restore.plan import SinkPlan
+from pipelines.admin.rewind_sink_plan import SinkPlan
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.standing_warnings import OWED_BACKFILL, StandingWarning
 from statestore.errors import InvalidInput
@@ -156,6 +156,7 @@ class RewindPlan:
     reverts_to: the revision whose code it deploys; None if it keeps the deployed code.
     notes: sentences about the code, and about queries that are left as they are.
     removed: for each query whose sink has been restored so far, how to read the rows that were taken out.
+    revision: the pipeline's when this was planned. Release 0.7.0 did not store it.
     """
 
     id: str
@@ -165,6 +166,7 @@ class RewindPlan:
     reverts_to: int | None = None
     notes: tuple[str, ...] = ()
     removed: Mapping[str, str] = field(default_factory=dict)
+    revision: int | None = None
 
     @property
     def pending_removals(self) -> list[QueryPlan]:
@@ -240,6 +242,7 @@ class RewindPlan:
             "reverts_to": self.reverts_to,
             "removed": dict(self.removed),
             "notes": list(self.notes),
+            "revision": self.revision,
         }
 
     @classmethod
@@ -252,6 +255,7 @@ class RewindPlan:
             stored["reverts_to"],
             tuple(stored["notes"]),
             stored["removed"],
+            stored.get("revision"),
         )
 
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ops.actions.replace import current_body
-from ops.actions.rewind_readers import definitions_with
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, require_started
 from ops.machine.environment import Progress
@@ -19,7 +18,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
-from pipelines.scripts.deployment.lineage import resolve_queries
+from pipelines.scripts.deployment.lineage import definitions_with, resolve_queries
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.points import PointEntry
@@ -48,6 +47,18 @@ def require_possible(row: PipelineDefinition, request: Request) -> None:
         )
 
 
+def require_previewed(row: PipelineDefinition, revision: int | None) -> None:
+    """Raise `InvalidInput` if the user has confirmed the preview of another `revision`. None means that there was none."""
+    # An unfinished rewind may have made the new revision itself. Its stored plan holds.
+    if revision not in (None, row.revision) and (row.rewind is None or row.rewind["plan"] is None):
+        raise InvalidInput(
+            "the pipeline has changed since the preview",
+            previewed_revision=revision,
+            revision=row.revision,
+            hint=f"see `rollforward status {row.name}`, and make a new preview",
+        )
+
+
 def plan_rewind(
     settings: Settings,
     registry: Registry,
@@ -73,7 +84,8 @@ def plan_rewind(
     notes += [f"Query {name} has not run yet, so it is not rewound." for name in wanted if name not in points]
     notes += _removed_queries(settings, registry, row, queries.keys())
     reverts_to = revert.target.number if revert is not None and revert.is_needed else None
-    return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes))
+    revision = (row if revert is None else revert.row).revision
+    return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes), revision=revision)
 
 
 def require_known(request: Request, queries: Collection[str]) -> None:

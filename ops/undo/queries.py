@@ -6,30 +6,31 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from ops.actions.replace import current_body
-from ops.actions.rewind_readers import definitions_with, with_spark_readers
+from ops.actions.rewind_readers import with_spark_readers
 from ops.actions.rewind_sinks import check_sink
 from ops.actions.rewind_sql_sinks import sql_copies
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
-from ops.machine.testing import session
+from ops.machine.small_session import session
 from ops.undo.differences import cut_back_tables, join_notes, judged, keeps_rows, of_joiners, with_verdicts
 from ops.undo.plan import Difference, OwedBackfill, QueryPlan
 from pipelines.admin.on_spark.points import spark_point_store
-from pipelines.admin.on_spark.restore import SparkRestore
-from pipelines.admin.restore import QueryRestore
+from pipelines.admin.on_spark.rewind import SparkRewind
 from pipelines.admin.rewind_backfills import backfill_refusal, owed_backfills
+from pipelines.admin.rewind_engine import EngineRewind
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, sql_sink_plan
+from pipelines.admin.rewindable import Rewindable
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, log_of
 from pipelines.metastore.function_calls import FunctionHistory
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.plan.replay import Cause
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import result_query, sql_plan_of
 from pipelines.plan.sql_replay import sql_verdict
 from pipelines.reads.as_of import point_store
 from pipelines.scripts.deployment.definition import QueryRecord
+from pipelines.scripts.deployment.lineage import definitions_with
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import PointEntry, PointStore, RestorePoint
 
@@ -74,12 +75,12 @@ class RewindableQuery:
             return bool(self.registry.last_batches(self.row.name, self.name, limit=1))
         return self._store is not None and log_of(self.stages[0], self.settings).planned() is not None
 
-    def restore(self, *, removes_rows: bool, overwrites_rows: bool = False) -> QueryRestore | SparkRestore:
-        """The engine's own checks and steps. They keep what they have read."""
+    def rewindable(self, script: ScriptProcess, *, removes_rows: bool, overwrites_rows: bool = False) -> Rewindable:
+        """The checks and steps of its engine. Only those of a query on Spark start the `script`."""
         if self.stages:
             effects = {"removes_rows": removes_rows, "overwrites_rows": overwrites_rows}
-            return QueryRestore(self.stages, self.settings, self.registry, row=self.row, **effects)
-        return SparkRestore(self.row, self.name, self.settings, self.registry, removes_rows=removes_rows)
+            return EngineRewind(self.stages, self.settings, self.registry, row=self.row, spark=session, **effects)
+        return SparkRewind(self.row, self.name, self.settings, self.registry, script.call, removes_rows=removes_rows)
 
     def check(self, point: RestorePoint, script: ScriptProcess) -> QueryPlan:
         """What a rewind to the point would do. Raises the reason if it is not possible."""
@@ -106,27 +107,20 @@ class RewindableQuery:
             reasons = [cause.text for cause in verdict.against_rewinds]
         else:
             verdict, reasons = judged(script, self.record, point.at_ms)
-        if isinstance(restore := self.restore(removes_rows=False), QueryRestore):
-            if Cause.RATE_LIMIT in verdict.causes and restore.is_cut_unevenly(point):
-                reasons.append(Cause.RATE_LIMIT.text)
-            reasons += [f"compaction may have deleted records of {each}" for each in restore.incomplete_streams(point)]
+        reasons += self.rewindable(script, removes_rows=False).differences(point, verdict)
         return reasons, join_notes(verdict)
 
     def check_replay(self, point: RestorePoint, sink: SinkPlan, script: ScriptProcess) -> QueryPlan:
         """The part of `check` that is about the input and the state."""
-        restore = self.restore(removes_rows=sink.removes_rows, overwrites_rows=sink.effect is Effect.RESENT)
-        found = restore.check(point) if isinstance(restore, QueryRestore) else restore.check(point, script.call)
+        overwrites_rows = sink.effect is Effect.RESENT
+        found = self.rewindable(script, removes_rows=sink.removes_rows, overwrites_rows=overwrites_rows).check(point)
         if sink.removes_rows and (refusal := self.backfill_refusal(point)) is not None:
             raise refusal
         return QueryPlan(point, sink, found.offsets_again, found.backfills, found.notes)
 
     def require_input(self, point: RestorePoint, script: ScriptProcess) -> None:
         """Raise the reason if input after the point is gone. The query may already be back there, wholly or in part."""
-        restore = self.restore(removes_rows=False)
-        if isinstance(restore, QueryRestore):
-            restore.require_input(point)
-        else:
-            restore.check(point, script.call)
+        self.rewindable(script, removes_rows=False).require_input(point)
 
     def backfill_refusal(self, point: RestorePoint) -> InvalidInput | None:
         """Why the rows that backfills have added since the point must not be removed, if there is a reason."""
@@ -134,11 +128,7 @@ class RewindableQuery:
 
     def apply(self, plan: QueryPlan, script: ScriptProcess, on_progress: Progress) -> None:
         """Take its state and offsets back, after its sink. This can be repeated until the query runs."""
-        restore = self.restore(removes_rows=plan.sink.removes_rows)
-        if isinstance(restore, QueryRestore):
-            restore.apply(plan.point, on_progress=on_progress, spark=session)
-        else:
-            restore.apply(plan.point, script.call)
+        self.rewindable(script, removes_rows=plan.sink.removes_rows).apply(plan.point, on_progress=on_progress)
 
     def _sink_plan(self, point: RestorePoint, script: ScriptProcess) -> SinkPlan:
         if self.row.script is not None:

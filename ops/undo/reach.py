@@ -9,15 +9,16 @@ from typing import Any
 
 from ops.actions.rewind_readers import require_no_stream
 from ops.actions.rewind_sinks import plain_sink_plan
+from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, require_started
 from ops.undo.planner import no_point, time_after
 from ops.undo.queries import RewindableQuery, queries_of
+from pipelines.admin.rewind_sink_plan import Effect
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import Effect
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.definition import Script
-from statestore.errors import RollforwardError, Unavailable
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.snapshots.points import PointEntry
 
 
@@ -70,7 +71,9 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
 
 def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     """The oldest point that the query can go back to, and what rules out the one before it. Raises if there is none."""
-    restore = cache(partial(query.restore, overwrites_rows=_overwrites_rows(query)))
+    # No refusal starts the script.
+    script = ScriptProcess(query.settings, query.row, lambda _step, _detail: None)
+    restore = cache(partial(query.rewindable, script, overwrites_rows=_overwrites_rows(query)))
 
     @cache
     def refusal(entry: PointEntry) -> RollforwardError | None:
@@ -84,6 +87,8 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     if (error := refusal(points[-1])) is not None:
         raise error
     if query.row.script is not None and query.read(points[-1]).sink is not None:
+        if (verdict := query.record.verdict) is not None and verdict.sink_obstacle:
+            raise InvalidInput(verdict.sink_obstacle, query=query.name)
         for location in query.record.outputs:
             require_no_stream(query.registry, query.row, query.name, location)
     # What rules out a point also rules out the older ones.

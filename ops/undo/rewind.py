@@ -30,7 +30,7 @@ from ops.mailbox import client, tables
 from ops.undo.attempt import Attempt, locked
 from ops.undo.neighbours import require_neighbours_unchanged
 from ops.undo.plan import QueryPlan, Request, RewindPlan, RewindResult
-from ops.undo.planner import plan_rewind, require_known, require_possible
+from ops.undo.planner import plan_rewind, require_known, require_possible, require_previewed
 from ops.undo.queries import queries_of
 from ops.undo.revert import RevertPlan, plan_revert, store_revert
 from pipelines.admin.stages import abort_open
@@ -74,16 +74,21 @@ def rewind(
     pipeline: str,
     request: Request,
     on_progress: Progress = lambda _step, _detail: None,
+    *,
+    previewed: int | None = None,
 ) -> RewindResult:
-    """Rewind the pipeline, or finish its interrupted rewind. Raises `InvalidInput` if it is rejected."""
+    """Rewind the pipeline, or finish its interrupted rewind. Raises `InvalidInput` if it is rejected.
+
+    previewed: the revision of a plan that the user has confirmed.
+    """
     request_id = uuid.uuid4().hex
     if settings.agent:
-        fields = {"request_id": request_id, **request.to_json()}
+        fields = {"request_id": request_id, **request.to_json(), **({"previewed": previewed} if previewed else {})}
         name = registry.pipeline(pipeline).name
         answer = client.ask_group(registry, settings.agent, tables.REWIND, name, on_progress, **fields)
         result = RewindResult.from_json(answer)
     else:
-        result = restore_here(settings, registry, pipeline, request, request_id, on_progress)
+        result = restore_here(settings, registry, pipeline, request, request_id, on_progress, previewed=previewed)
     try:
         return replace(result, pid=_launch_if_wanted(settings, registry, pipeline, on_progress))
     except Unavailable as error:
@@ -92,10 +97,18 @@ def rewind(
 
 
 def restore_here(
-    settings: Settings, registry: Registry, pipeline: str, request: Request, request_id: str, on_progress: Progress
+    settings: Settings,
+    registry: Registry,
+    pipeline: str,
+    request: Request,
+    request_id: str,
+    on_progress: Progress,
+    *,
+    previewed: int | None = None,
 ) -> RewindResult:
     """All of a rewind except the launch of the new driver. Repeating a `request_id` never rewinds a second time."""
     with locked(settings, registry, pipeline) as row:
+        require_previewed(row, previewed)
         request, plan = _continued(row, request)
         revert = _checked_revert(settings, registry, row, request, on_progress, plan)
         attempt = Attempt(settings, registry, row, request_id)

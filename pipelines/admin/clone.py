@@ -23,7 +23,8 @@ from typing import Any
 
 from pipelines.admin.clone_script import ScriptClone, ScriptOptions
 from pipelines.admin.clone_sql import clone_sql
-from pipelines.admin.rewind import one_by_one, ranges_of
+from pipelines.admin.recover_at import one_by_one
+from pipelines.admin.rewind_offsets import ranges_of
 from pipelines.admin.stages import StageState, content_of, internal_end, rewrite_of
 from pipelines.config import names
 from pipelines.config.settings import Settings
@@ -38,16 +39,7 @@ from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.layouts.local import is_local
-from statestore.log.batch_log import (
-    COPIED,
-    COPYING,
-    ORIGIN,
-    PARTIAL,
-    PLAN_PREFIX,
-    Planned,
-    Range,
-    encode_fields,
-)
+from statestore.log.batch_log import COPIED, COPYING, ORIGIN, PARTIAL, PLAN_PREFIX, Planned, Range, encode_fields
 from statestore.server.rewrite import Rewrite
 
 Progress = Callable[[str, str], None]

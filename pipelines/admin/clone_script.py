@@ -14,15 +14,15 @@ from typing import Any
 
 from pipelines.admin.destinations import missing_destinations, taken_destination
 from pipelines.config import names
+from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import without_secrets
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.pipeline_body import state_topics
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, deploy_job
+from pipelines.plan.refs import CheckpointRef, QueryRefs
 from pipelines.plan.stage import Stage
-from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, SPARK, Cloning, QueryRecord, QueryStart, Script
 from pipelines.scripts.deployment.time_zone import TZ
@@ -30,9 +30,7 @@ from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import slot_label, slot_of
 
-_FUNCTIONS = ("foreach", "foreachbatch")
 _NO_DESTINATION = {"destination": "", "reason": "a clone does not write to the destination of its original"}
-_CHECKPOINT = "Spark checkpoint "
 _TOPIC = re.compile(r"[\w.-]{1,249}", re.ASCII)
 _BATCHES_MAX = 1_000_000
 
@@ -110,7 +108,7 @@ class ScriptClone:
         return tuple(self._start(query, batch, at_ms) for query in self._script.queries if query.engine == SPARK)
 
     def _start(self, query: QueryRecord, batch: int | None, at_ms: int | None) -> QueryStart:
-        if not query.reason.startswith(NO_STATE):
+        if not query.is_left_for_lack_of_state:
             raise InvalidInput(
                 "a query's position and state are in a Spark checkpoint, which cannot be cloned",
                 query=query.name,
@@ -179,20 +177,26 @@ class ScriptClone:
         # Imported late, because it loads PySpark.
         from pipelines.scripts.compiler.planner import checkpoint_root
 
-        kind, where = _sink(query)
-        own = f"{_CHECKPOINT}under {checkpoint_root(self._settings, self._name)}"
+        sink, own = query.declared.sink, CheckpointRef(checkpoint_root(self._settings, self._name), is_default=True)
+        if where := _sink_destination(query):
+            sink = replace(sink, target=self._own.destination(where))
+        refs = QueryRefs(sink, query.declared.checkpoint and own)
         return replace(
             query,
-            sink=f"{kind} {self._own.destination(where)}" if where else query.sink,
+            sink=sink.text,
             topic=query.topic and self._own.destination(query.topic),
-            state=own if query.state.startswith(_CHECKPOINT) else query.state,
+            state=refs.texts(query.state)[1],
+            refs=refs.to_json(),
             writes=(),
+            write_refs=(),
             repeated_writes=(),
             plain_appends=(),
             calls=None,
             outputs=(),
             locations=(),
+            location_refs={},
             in_use=(),
+            in_use_refs={},
             backfill=_without_destination(query.backfill),
         )
 
@@ -210,30 +214,20 @@ class ScriptClone:
         return replace(stage, inputs=inputs, output=output)
 
 
-def _sink(query: QueryRecord) -> tuple[str, str]:
-    """The format of a query's sink, and its topic, path or table. That is empty if the sink names none."""
-    kind, _, where = query.sink.partition(" ")
-    return kind, "" if kind.lower() in (*HARMLESS_SINKS, *_FUNCTIONS) else where.strip()
+def _sink_destination(query: QueryRecord) -> str:
+    """The topic, path or table of a query's sink; empty if it names none."""
+    sink = query.declared.sink
+    return "" if sink.format.lower() in HARMLESS_SINKS else sink.destination
 
 
 def _is_custom(query: QueryRecord) -> bool:
-    kind, where = _sink(query)
-    return not where and kind.lower() not in HARMLESS_SINKS
+    return not _sink_destination(query) and query.declared.sink.format.lower() not in HARMLESS_SINKS
 
 
 def _destinations(query: QueryRecord) -> Iterator[str]:
     """The topics, paths and tables that a query's sink names, or that its function was seen to write."""
-    if where := _sink(query)[1]:
-        yield where.rstrip("/")
-    for kind, target, *_ in query.writes:
-        # See `Write.destination`, and `run_once`.
-        named = target.partition(" ")[2] if kind in ("jdbc", "kafka") else target
-        if (
-            kind != "sqlalchemy"
-            and named not in (kind, "(topic column)")
-            and not re.fullmatch(r"other \S+ targets", target)
-        ):
-            yield named.rstrip("/")
+    named = (_sink_destination(query), *(each.destination for each in query.written))
+    return (each.rstrip("/") for each in named if each)
 
 
 def _written(row: PipelineDefinition) -> Iterator[str]:
@@ -244,8 +238,8 @@ def _written(row: PipelineDefinition) -> Iterator[str]:
     yield from (stage.output.topic for stage in stages if stage.output.topic)
     for query in () if row.script is None else Script.from_json(row.script).queries:
         yield from _destinations(query)
-        if query.state.startswith(_CHECKPOINT):
-            yield query.state.removeprefix(_CHECKPOINT).removeprefix("under ")
+        if (checkpoint := query.declared.checkpoint) is not None:
+            yield checkpoint.path
 
 
 def overlap(one: str, other: str, directory: str) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.stage import DELIVERY, identity_of, sink_identity
+from pipelines.delivery.stage import DELIVERY, sink_identity
 from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage, log_of, require_unchanged
 from pipelines.operators.base import REPEAT, TRIGGER
@@ -19,6 +19,7 @@ from pipelines.reads.store_reader import entries_of
 from pipelines.scripts.compiler.task_counts import definition_of
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
 from pipelines.sources.replays import ReplayReader
+from pipelines.tables.owner import identity_of
 from statestore.checksums.checksum import digest_of
 from statestore.config import RocksConfig, TaskSpec
 from statestore.errors import DataCorrupted, InvalidInput, Unavailable, Unrecoverable

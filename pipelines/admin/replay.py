@@ -38,7 +38,7 @@ from statestore.log.batch_log import slot_of
 # Why a letter is not replayed.
 ALREADY = "already replayed"
 _NEWER_LETTER = "a newer dead letter exists for the same record"
-_NOT_REACHED = "the query was reset or rewound, and will read the record again"
+_NOT_REACHED = "the query was reset or has gone back, and will read the record again"
 _SUPERSEDED = "superseded: the query has gone back to read the record again, or was deployed anew"
 _CUT = "the letter was truncated: put the whole value into the file"
 _NEWER_ROW = "the table has a newer record with this key"

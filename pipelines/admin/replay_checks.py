@@ -5,10 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from pipelines.admin.script_query import FoundQuery
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.delta_log import Commit
+from pipelines.config.masking import without_secrets
 from pipelines.delivery.guarantees import describe_sink
-from pipelines.delivery.hadoop import Folder
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.plan.stage import fingerprint_of
 from pipelines.scripts.compiler.catalyst import jvm
@@ -16,6 +14,7 @@ from pipelines.scripts.compiler.catalyst.fingerprint import plan_text
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.lineage import replay_verdict
+from pipelines.tables.sources import has_changed_rows
 
 # How many rows of a DataFrame that the script has made from a list are compared.
 _ROWS_MAX = 10_000
@@ -40,25 +39,9 @@ def changed_joins(found: FoundQuery, since_ms: int) -> list[str]:
     """The Delta tables that the query joins, and whose rows may have changed since this time."""
     assert found.frame is not None
     with jvm.active(found.session):
-        tables = (each for each in static_tables(jvm.analyzed(found.frame)) if each.delta_log is not None)
-        changed = (each.paths[0] for each in tables if _has_changed(found, each.delta_log, since_ms))
+        tables = (each for each in static_tables(jvm.analyzed(found.frame)) if each.versions is not None)
+        changed = (each.paths[0] for each in tables if has_changed_rows(found.session, each.versions, since_ms))
         return list(dict.fromkeys(map(without_secrets, changed)))
-
-
-def _has_changed(found: FoundQuery, log: jvm.Plan, since_ms: int) -> bool:
-    folder = Folder(found.session, log.logPath().toString())
-    for version in range(log.startTransaction().readVersion(), -1, -1):
-        name = f"{version:020}.json"
-        if (status := folder.size_and_time(name)) is None:
-            return True
-        # Some stores round a file's time down to the second.
-        written_ms = status[1] + (0 if status[1] % 1000 else 999)
-        if written_ms < since_ms:
-            return False
-        if (lines := folder.read(name)) is None or Commit.parse(lines).changes_rows:
-            return True
-    # The table was created since then.
-    return True
 
 
 def shape_of(found: FoundQuery) -> QueryShape | None:

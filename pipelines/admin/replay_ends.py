@@ -17,14 +17,12 @@ from pipelines.metastore.deploy import deployed_chains, log_of
 from pipelines.metastore.pipeline_body import PipelineBody, all_entries
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.replacement import CHANGED, QueryChange
-from pipelines.plan.stage import Stage
+from pipelines.plan.stage import Stage, is_expiry_of_duplicates
 from pipelines.sources.trigger_limits import TriggerLimits
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import Planned, Range, inputs_in
 from statestore.log.undone_ends import Ends, in_order, is_ahead
 from statestore.snapshots.points import PointStore, RestorePoint
-
-_EXPIRING_DEDUPLICATION = "deduplicate within watermark"
 
 
 @dataclass(frozen=True)
@@ -56,8 +54,7 @@ class ReplayEnds:
 
 def expires_duplicates(stages: Sequence[Stage]) -> bool:
     """Whether the query has `dropDuplicatesWithinWatermark`, whose rows depend on where its triggers end."""
-    definitions = (each.definition for each in stages if isinstance(each.definition, dict))
-    return any(_EXPIRING_DEDUPLICATION in each.get("steps", ()) for each in definitions)
+    return any(is_expiry_of_duplicates(store.name) for stage in stages for store in stage.stores)
 
 
 def require_replays_unmerged(

@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from pipelines.admin.rewind import require_no_reader
+from pipelines.admin.past_commit import require_no_reader
 from pipelines.admin.stages import QueryRewrite, stages_of
 from pipelines.config import names
 from pipelines.config.settings import Settings

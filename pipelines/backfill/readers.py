@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.scripts.deployment.definition import CHANGE_FEED, IGNORE_CHANGES, SKIP_CHANGES
-from pipelines.scripts.deployment.lineage import overlaps, stream_readers, table_joiners
+from pipelines.plan.refs import TableRef, overlaps
+from pipelines.scripts.deployment.lineage import stream_readers, table_joiners
+from pipelines.tables.formats import CHANGE_FEED, IGNORE_CHANGES, SKIP_CHANGES
 from statestore.errors import InvalidInput
 
 _UNREPORTED, _JOINS = "unreported", "joins"
@@ -48,12 +49,13 @@ class Reader:
         return f"{self.name} streams from the sink, and {_EFFECTS[self.option]}."
 
 
-def readers_of(rows: Sequence[PipelineDefinition], location: str, *, is_delta: bool) -> Iterator[Reader]:
-    """The readers of the sink at `location`. A query that reads it with different options is listed for each."""
+def readers_of(rows: Sequence[PipelineDefinition], sink: TableRef) -> Iterator[Reader]:
+    """The readers of a sink. A query that reads it with different options is listed for each."""
+    location = sink.location
     for query in stream_readers(rows, location) if location else ():
         reported = [option for table, option in query.record.change_options if overlaps(table, location)]
         # A stream from files has no option that could help it.
-        for option in dict.fromkeys(reported or [_UNREPORTED if is_delta else ""]):
+        for option in dict.fromkeys(reported or [_UNREPORTED if sink.has_versions else ""]):
             yield Reader(query.name, option)
     for query in table_joiners(rows, location) if location else ():
         yield Reader(query.name, _JOINS)

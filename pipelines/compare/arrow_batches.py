@@ -12,8 +12,8 @@ from pipelines.compare.case import Case, Trigger
 from pipelines.compare.files import ScratchFiles, as_stored
 from pipelines.compare.stock import run_on_spark
 from pipelines.config.settings import Settings
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
+from pipelines.tables.writer import Writer
 
 
 class _EveryBatch(ArrowBatches):

@@ -21,7 +21,6 @@ from pipelines.compare.row_files import read_batches, save_batches, save_frame
 from pipelines.config.settings import Settings
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner
-from pipelines.delivery.writer import Writer
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.services import Services
@@ -32,6 +31,7 @@ from pipelines.operators.base import BatchTime
 from pipelines.scripts.compiler.kafka_columns import SINK, SourceColumns
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.compiler.watermark_clock import USED
+from pipelines.tables.writer import Writer
 from statestore.errors import InvariantBroken
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader

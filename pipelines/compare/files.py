@@ -12,8 +12,8 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from pipelines.compare.row_files import computed, save_frame
-from pipelines.delivery.lake.support import DELTA
-from pipelines.delivery.writer import Writer
+from pipelines.tables.formats import format_named
+from pipelines.tables.writer import Writer
 
 _FILE = "__compared_file"
 # Delta keeps statistics for as many.
@@ -51,7 +51,9 @@ class ScratchFiles:
         kind = self.writer.format.lower()
         reader = self._session.read.format(kind)
         # Spark would otherwise guess the types of partition columns from the names of the folders.
-        table = (reader if kind == DELTA else reader.schema(self._schema)).load(self.writer.options["path"])
+        table = (reader if format_named(kind).is_table else reader.schema(self._schema)).load(
+            self.writer.options["path"]
+        )
         table = table.select(*map(_quoted, self._schema.names))
         rows = computed(table.withColumn(_FILE, F.substring_index(F.input_file_name(), "/", -1)))
         for trigger in set(self._triggers.values()):

@@ -15,9 +15,10 @@ from typing import Any
 
 from py4j.java_gateway import JavaMember
 
-from pipelines.compare.set_up import SetUp
-from pipelines.delivery import hadoop, stock_query
-from pipelines.spark.table_calls import table_call
+from pipelines.delivery import stock_query
+from pipelines.spark import hadoop
+from pipelines.tables.calls.methods import table_call
+from pipelines.tables.calls.set_up import SetUp
 from statestore.errors import InvalidInput
 
 # Patterns for the simple name of a class, and for its methods that write.

@@ -22,8 +22,6 @@ from pipelines.compare.case import Case, Run, Trigger
 from pipelines.compare.offsets import Selection
 from pipelines.compare.read_only import reject_writes
 from pipelines.config.settings import Settings
-from pipelines.delivery.lake.support import is_lake
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.failures import failure_of
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.script_runtime.queries.live import LiveQuery
@@ -34,6 +32,8 @@ from pipelines.scripts.deployment.definition import SPARK, STATE, Inspection, Pa
 from pipelines.scripts.spark_state.script import Importing
 from pipelines.spark.frames import cloned
 from pipelines.spark.root_cause import summary
+from pipelines.tables.arrow.support import is_lake
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 

@@ -11,9 +11,11 @@ from functools import partial
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.checkpoint.copy import copy_checkpoint
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.position import read_checkpoint
 from pipelines.compare.candidates import with_candidates
 from pipelines.compare.case import Candidates, Case, Choice, Offsets, Rule, Run
-from pipelines.compare.checkpoint import copy_checkpoint
 from pipelines.compare.expressions import derived
 from pipelines.compare.files import as_stored
 from pipelines.compare.lineage import Lineage
@@ -23,12 +25,9 @@ from pipelines.compare.side import Outcome, Side, StartedQuery
 from pipelines.compare.stock import kafka_records, run_on_spark
 from pipelines.plan.stage import StageInput
 from pipelines.scripts.compiler.catalyst import kafka_sources
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import why_spark_writes_now
-from pipelines.scripts.compiler.offsets import read_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, has_state
-from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.compiler.stateless import why_workers_cannot_write
 from pipelines.scripts.deployment.definition import CHECKPOINT, STATE
 from pipelines.scripts.spark_state.sources import checked_starts
@@ -62,7 +61,7 @@ class SparkSide(Side):
         planned = query.planned
         if planned is None or not (planned.compiled or planned.record.has_arrow_batches):
             reason = "it reads a source other than Kafka" if planned is None else planned.record.reason
-            if planned is not None and reason.startswith(NO_STATE):
+            if planned is not None and planned.record.is_left_for_lack_of_state:
                 case = replace(case, steps=planned.record.steps)
                 reason += f"; its steps are {case.steps}"
             return replace(

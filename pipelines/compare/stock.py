@@ -18,13 +18,14 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter, StreamingQuery, StreamingQueryListener, StreamingQueryManager
 
+from pipelines.checkpoint.entries import local_entry
 from pipelines.compare.case import Offsets, Trigger
 from pipelines.compare.read_only import own_writes
 from pipelines.compare.row_files import computed, save_frame
-from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm, with_source_option
 from pipelines.scripts.compiler.kafka_columns import SINK
 from pipelines.spark.streams import query_manager, stop_query
+from pipelines.tables.writer import Writer
 from statestore.errors import InvariantBroken
 
 # The options that would choose other offsets, or name the job's consumer group.
@@ -48,7 +49,7 @@ def start_on_spark(
     """Start the query. `on_trigger` gets each trigger's rows, batch id and watermark, and must compute the rows."""
 
     def call(rows: DataFrame, batch_id: int) -> None:
-        on_trigger(rows, batch_id, _planned(checkpoint, batch_id)[0]["batchWatermarkMs"])
+        on_trigger(rows, batch_id, local_entry(checkpoint, batch_id)[0]["batchWatermarkMs"])
 
     writer = DataStreamWriter(frame).outputMode(output_mode).foreachBatch(call)
     with own_writes():
@@ -94,7 +95,7 @@ def run_on_spark(
             # Timers in processing time would keep the query busy for ever.
             raise RuntimeError("the comparison needs no more triggers")
         ends = bounds[min(trigger + 1, len(bounds) - 1)]
-        read = [end for source in _planned(checkpoint, batch_id)[1:] for end in _from_json(source).items()]
+        read = [end for source in local_entry(checkpoint, batch_id)[1:] for end in _from_json(source).items()]
         if set(read) != set(ends.items()):
             raise InvariantBroken("Spark chose other offsets for a trigger than it was given", trigger=trigger + 1)
         on_trigger(trigger)
@@ -154,12 +155,6 @@ class _Sources(StreamingQueryListener):
             field = source.getClass().getDeclaredField("allDataForTriggerAvailableNow")
             field.setAccessible(True)
             field.set(source, source.deserializeOffset(_as_json(offsets, topics)).partitionToOffsets())
-
-
-def _planned(checkpoint: Path, batch_id: int) -> list[Any]:
-    """A batch's entry in the offset log: its metadata, and then each source's end offsets."""
-    lines = (checkpoint / "offsets" / str(batch_id)).read_text().splitlines()
-    return [json.loads(line[line.index("{") :]) for line in lines if "{" in line]
 
 
 def _as_json(offsets: Offsets, topics: Iterable[str]) -> str:

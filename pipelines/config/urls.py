@@ -19,6 +19,8 @@ _BROKER = re.compile(rf"(\w+://)?({_HOST}?{_PORT}|[0-9a-fA-F:]+)/?")
 _HTTP = re.compile(
     rf"https?://(?P<login>[^/?#\s]*@)?{_HOST}{_PORT}(/[^?#@\s]*)?(?P<query>\?[^@=\s]*(=\S*)?)?", re.IGNORECASE
 )
+# The kinds of SQL sinks whose address is a folder.
+FOLDER_SINKS = ("delta", "parquet")
 _OBJECTS = re.compile(r"file:(//)?/(?!/).*|s3://[\w.-]+(/[^?]*)?", re.IGNORECASE)
 _CLOUD_OBJECTS = re.compile(r"((gs|az)://[\w.-]+|abfss://[\w-]+@\w+\.dfs\.core\.windows\.net)(/[^?#]*)?", re.IGNORECASE)
 _STORE_SERVER = re.compile(rf"tls://{_HOST}{_PORT}/?|/.*")
@@ -89,7 +91,7 @@ def check_object_storage(url: str) -> str:
 def check_sink(url: str) -> str:
     """Raise ValueError unless the text is a PostgreSQL URL, or a folder or bucket after `delta+` or `parquet+`."""
     kind, _, folder = url.partition("+")
-    is_folder = kind in ("delta", "parquet") and _OBJECTS.fullmatch(folder) is not None
+    is_folder = kind in FOLDER_SINKS and _OBJECTS.fullmatch(folder) is not None
     if not is_folder and not (url.startswith(("postgresql://", "postgres://")) and url.count("@") < 2 and _splits(url)):
         raise ValueError(
             "expected postgresql://user:password@host/database, or delta+ or parquet+ before file:///folder or "

@@ -1,39 +1,12 @@
-"""The interface of external sinks, the batch that they are given, and their errors, with secrets masked."""
+"""The interface of external sinks, and their errors, with secrets masked."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable
 from typing import Protocol
 
-from pipelines.sources.parts import SourcePart
-from statestore.errors import Unavailable
-
-_SECRET_NAME = re.compile(r"password|passwd|pwd|secret|token|credential|jaas|access[._]?key|api[._]?key", re.IGNORECASE)
-_SECRET_PARAMETER = re.compile(r"(?i)((?:password|passwd|pwd|secret|token)\w*=)[^&;\s]+")
-_LOGIN = re.compile(r"(?<=://)[^/\s]*:[^/\s]*@")
-
-
-class SinkFailed(Unavailable):
-    """A sink did not take a batch. The same batch is tried again; it is never skipped."""
-
-
-@dataclass(frozen=True)
-class Delivery:
-    """One micro-batch to write to an external sink. After a crash it is repeated with the same identity, id and rows.
-
-    identity: a UUID that names the sequence of batches. Under one identity, batch ids only grow.
-    parts: the batch's records, by topic partition.
-    partitions: the number of partitions of that topic.
-    planned_ms: when the batch was planned. No attempt to write it is older.
-    """
-
-    identity: str
-    batch_id: int
-    parts: tuple[SourcePart, ...]
-    partitions: int = 1
-    planned_ms: int = 0
+from pipelines.config.masking import error_text, without_secrets
+from pipelines.tables.batch import Delivery, SinkFailed
 
 
 class Sink(Protocol):
@@ -54,24 +27,6 @@ class Sink(Protocol):
     def close(self) -> None:
         """Release the sink's connections and threads."""
         ...
-
-
-def secret_values(options: Mapping[str, str]) -> list[str]:
-    """The values of the options whose names suggest a secret."""
-    return [value for name, value in options.items() if value and _SECRET_NAME.search(name)]
-
-
-def without_secrets(text: str, secrets: Iterable[str] = ()) -> str:
-    """Replace each of `secrets` in the text with `***`, and hide the logins and passwords in URLs."""
-    for secret in secrets:
-        text = text.replace(secret, "***")
-    return _SECRET_PARAMETER.sub(r"\1***", _LOGIN.sub("", text))
-
-
-def error_text(error: BaseException, secrets: Iterable[str] = ()) -> str:
-    """The error's type and message, without any stack trace or secrets."""
-    text = re.split(r"\n\s+at |\n=== Streaming Query ===", str(error), maxsplit=1)[0]
-    return f"{type(error).__name__}: {without_secrets(text, secrets).strip()[:2000]}"
 
 
 def sink_failed(error: BaseException, delivery: Delivery, secrets: Iterable[str] = ()) -> SinkFailed:

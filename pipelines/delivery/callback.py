@@ -18,17 +18,21 @@ from typing import Any, Protocol
 import structlog
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.base import secret_values, without_secrets
-from pipelines.delivery.guarantees import AT_LEAST_ONCE, IDEMPOTENT, Guarantee, SeenWrite
-from pipelines.delivery.stage import identity_of
-from pipelines.delivery.writes import capture, delta, files, iceberg, jdbc, kafka
-from pipelines.delivery.writes.base import Call, FrameTarget, InDoubt, Refused, Target, Write
+from pipelines.config.masking import secret_values, without_secrets
+from pipelines.delivery.guarantees import SeenWrite
+from pipelines.delivery.writes import capture, kafka
 from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.delivery.writes.outcomes import WriteOutcomes
 from pipelines.delivery.writes.replay import Appends
-from pipelines.delivery.writes.stamps import Stamps, random_generators, stamps_of_batch
 from pipelines.operators.declared_errors import BAD_RECORD, NO_DEAD_LETTER_HINT, declaration_of
+from pipelines.plan.refs import SinkKind, SinkRef
 from pipelines.spark.frames import plain_writer
+from pipelines.tables.formats import APPENDING
+from pipelines.tables.open import open_written
+from pipelines.tables.owner import identity_of
+from pipelines.tables.write_terms import AT_LEAST_ONCE, IDEMPOTENT, OWN_TRANSACTION, Guarantee
+from pipelines.tables.writes.base import Call, InDoubt, Refused, Target, Write
+from pipelines.tables.writes.stamps import Stamps, random_generators, stamps_of_batch
 from statestore.config import KafkaConfig
 from statestore.errors import InvariantBroken
 from statestore.failpoints import reach
@@ -39,13 +43,8 @@ OnWrite = Callable[[SeenWrite], None]
 OPT_OUT = "rollforward.exactlyonce"
 # A function may write to a new path in every batch.
 _SEEN_MAX = 50
-_TARGETS: dict[str, Callable[[Write, Call], FrameTarget]] = {
-    "jdbc": jdbc.JdbcTarget,
-    "delta": delta.DeltaTarget,
-    "iceberg": iceberg.IcebergTarget,
-    "files": files.FilesTarget,
-    "kafka": kafka.KafkaTarget,
-}
+# The kinds of targets to which an append can be made exactly once.
+_GUARDED = frozenset(APPENDING) - {"table", "sqlalchemy"}
 _this_thread = threading.local()
 
 
@@ -165,9 +164,12 @@ class GuardedCallback:
                 _this_thread.batch = None
             return batch, batch.appends.undone()
 
-    def report(self, kind: str, target: str, guarantee: Guarantee) -> None:
-        """Record and log a write with its guarantee, if either is new."""
+    def report(self, ref: SinkRef, target: str, guarantee: Guarantee) -> None:
+        """Record and log a write with its guarantee, if either is new. `target` is `ref` in words."""
+        kind = ref.format
         seen = self._as_seen(kind, target, guarantee)
+        is_listed = seen.target == without_secrets(target)
+        seen = replace(seen, ref=ref.masked(without_secrets) if is_listed else SinkRef(SinkKind.OTHER, kind))
         if self._seen.get((kind, seen.target)) != seen:
             self._seen[kind, seen.target] = seen
             say = log.warning if guarantee.level == AT_LEAST_ONCE else log.info
@@ -211,25 +213,25 @@ class RunningBatch:
         self._weaker: set[str] = set()
         self._open = ExitStack()
 
-    def once(self, kind: str, name: str, shown: str, target: Target) -> bool:
-        """Append to the destination `name`, unless an earlier attempt at this batch already did.
+    def once(self, ref: SinkRef, shown: str, target: Target) -> bool:
+        """Append to the destination `ref`, unless an earlier attempt at this batch already did.
 
         Returns whether it was skipped. Closes `target`.
         """
         with ExitStack() as stack:
             stack.callback(target.close)
             try:
-                skipped, guarantee = self.appends.make(kind, name, shown, target), target.guarantee
+                skipped, guarantee = self.appends.make(ref.format, ref.target, shown, target), target.guarantee
             except Refused as refusal:
                 self.appends.before_write(target.random_generators)
                 target.write_plainly()
                 if isinstance(refusal, InDoubt):
-                    self.callback.report_repeat(self.call.batch_id, kind, shown, str(refusal))
+                    self.callback.report_repeat(self.call.batch_id, ref.format, shown, str(refusal))
                 skipped, guarantee = False, Guarantee(AT_LEAST_ONCE, str(refusal))
             if skipped:
                 self._open.push(stack.pop_all())
         self.skipped |= skipped
-        self.report(kind, shown, guarantee)
+        self.report(ref, shown, guarantee)
         reach("write.done")
         return skipped
 
@@ -238,10 +240,10 @@ class RunningBatch:
         with self._open:
             self.appends.close()
 
-    def report(self, kind: str, target: str, guarantee: Guarantee) -> None:
+    def report(self, ref: SinkRef, target: str, guarantee: Guarantee) -> None:
         """Report a write. If one target gets several writes, an at-least-once write takes precedence."""
         if target not in self._weaker:
-            self.callback.report(kind, target, guarantee)
+            self.callback.report(ref, target, guarantee)
         if guarantee.level == AT_LEAST_ONCE:
             self._weaker.add(target)
 
@@ -257,26 +259,29 @@ class RunningBatch:
             self._write_to(write, *write.destination(self.callback.kept))
 
     def _write_to(self, write: Write, kind: str, name: str, target: str) -> None:
+        ref, table = write.ref(kind, name), open_written(write, kind)
         guarantee = self._left_to_spark(write, kind, target)
-        if guarantee is None and kind == "delta" and delta.has_own_transaction(write):
-            self.skipped |= delta.append_with_own_transaction(write, self.call)
-            self.report(kind, target, delta.OWN_TRANSACTION)
+        if guarantee is None and table.has_own_transaction(write):
+            self.skipped |= table.append_with_own_transaction(write, self.call)
+            self.report(ref, target, OWN_TRANSACTION)
             reach("write.done")
             return
         if guarantee is None:
-            self.once(kind, name, target, _TARGETS[kind](write, self.call))
+            once = kafka.KafkaTarget(write, self.call) if kind == "kafka" else table.append_target(write, self.call)
+            assert once is not None
+            self.once(ref, target, once)
             return
         if threading.get_ident() == self._thread:
             self.appends.before_write(partial(random_generators, write.frame, self.call.stamps))
         write.plain()
         if write.mode == "overwrite":
             self._overwritten.add(target)
-        self.report(kind, target, guarantee)
+        self.report(ref, target, guarantee)
 
     def _left_to_spark(self, write: Write, kind: str, target: str) -> Guarantee | None:
-        if write.mode in ("overwrite", "ignore") and kind in _TARGETS:
+        if write.mode in ("overwrite", "ignore") and kind in _GUARDED:
             return Guarantee(IDEMPOTENT, f"a replay repeats the write in mode {write.mode}, with the same rows")
-        if kind not in _TARGETS:
+        if kind not in _GUARDED:
             reason = "only JDBC, Delta, Iceberg, Kafka and files by path are written once"
         elif write.mode != "append" and kind != "kafka":
             reason = "the write does not append, so a replay fails if the target exists"

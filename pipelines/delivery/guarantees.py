@@ -5,31 +5,11 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.formats import CommitLog, sink_format
-from pipelines.delivery.write_terms import AT_LEAST_ONCE as AT_LEAST_ONCE
-from pipelines.delivery.write_terms import IDEMPOTENT as IDEMPOTENT
-from pipelines.delivery.writer import Writer
-
-EXACTLY_ONCE = "exactly-once"
-# For `foreachBatch`: each write in the function has its own guarantee.
-PER_WRITE = "per-write"
-NOT_DURABLE = "not-durable"
-
-
-@dataclass(frozen=True)
-class Guarantee:
-    """A sink's delivery guarantee and the reason for it. `level` is one of this module's constants.
-
-    only_creates: the write fails if its target exists, so it never appends.
-    """
-
-    level: str
-    reason: str
-    only_creates: bool = False
-
-
-ICEBERG_BRANCH = Guarantee(AT_LEAST_ONCE, "a replay looks for its commit only on the table's main branch")
+from pipelines.config.masking import without_secrets
+from pipelines.plan.refs import SinkKind, SinkRef
+from pipelines.tables.formats import format_named
+from pipelines.tables.write_terms import AT_LEAST_ONCE, EXACTLY_ONCE, NOT_DURABLE, OTHER_BRANCH, PER_WRITE, Guarantee
+from pipelines.tables.writer import Writer
 
 
 @dataclass(frozen=True)
@@ -38,6 +18,7 @@ class SeenWrite:
 
     is_repeat: it was just made again in a replay, and may have duplicated rows.
     only_creates: as in a `Guarantee`.
+    ref: the target as data; None in the report of a repeat.
     """
 
     kind: str
@@ -46,14 +27,10 @@ class SeenWrite:
     reason: str
     is_repeat: bool = False
     only_creates: bool = False
+    ref: SinkRef | None = None
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
-
-
-def is_file_format(name: str) -> bool:
-    """Whether a sink format name is one of Spark's file formats, such as parquet."""
-    return sink_format(name).log is CommitLog.FILES
+        return {**asdict(self), "ref": self.ref and self.ref.to_json()}
 
 
 def is_callback(writer: Writer) -> bool:
@@ -61,15 +38,25 @@ def is_callback(writer: Writer) -> bool:
     return writer.format.lower() == "foreachbatch"
 
 
-def describe_sink(writer: Writer) -> str:
+def sink_ref(writer: Writer) -> SinkRef:
     """The sink's format and destination, without secrets."""
     if writer.table is not None:
-        return f"table {writer.table}"
+        return SinkRef(SinkKind.TABLE, "", writer.table)
     if writer.function is not None:
-        return f"{writer.format} {getattr(writer.function, '__name__', type(writer.function).__name__)}"
-    where = writer.query_name if writer.format.lower() == "memory" else None
-    where = where or writer.options.get("path") or writer.options.get("topic") or ""
-    return without_secrets(f"{writer.format} {where}".strip())
+        return SinkRef(
+            SinkKind.FUNCTION, writer.format, getattr(writer.function, "__name__", type(writer.function).__name__)
+        )
+    if writer.format.lower() == "memory" and writer.query_name:
+        return SinkRef(SinkKind.OTHER, writer.format, writer.query_name).masked(without_secrets)
+    for kind in (SinkKind.PATH, SinkKind.TOPIC):
+        if target := writer.options.get(kind.value):
+            return SinkRef(kind, writer.format, without_secrets(target))
+    return SinkRef(SinkKind.OTHER, writer.format)
+
+
+def describe_sink(writer: Writer) -> str:
+    """The same in words."""
+    return sink_ref(writer).text
 
 
 def guarantee_of(
@@ -103,8 +90,8 @@ def guarantee_of(
         if on_engine and not delivered:
             return Guarantee(EXACTLY_ONCE, "records are committed in the batch's Kafka transaction")
         return Guarantee(AT_LEAST_ONCE, "Spark's Kafka sink does not use transactions")
-    if reason := sink_format(name).exactly_once:
-        return ICEBERG_BRANCH if leaves_main_branch else Guarantee(EXACTLY_ONCE, reason)
+    if reason := format_named(name).exactly_once:
+        return OTHER_BRANCH if leaves_main_branch else Guarantee(EXACTLY_ONCE, reason)
     if name == "memory":
         return Guarantee(NOT_DURABLE, "the table is in the driver's memory and starts empty after a restart")
     if name == "noop":

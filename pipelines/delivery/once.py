@@ -12,13 +12,14 @@ from sqlalchemy import Connection, Engine, inspect, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pipelines.config.postgres import END_IDLE_TRANSACTION
-from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import running_batch
-from pipelines.delivery.guarantees import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
-from pipelines.delivery.ledger import COLUMNS, TABLE, Entry, Ledger, witness_text
-from pipelines.delivery.writes.base import Call, Committed, Refused, Target
 from pipelines.delivery.writes.closures import Unidentifiable, fingerprint_of
 from pipelines.delivery.writes.transaction_witness import TransactionWitness
+from pipelines.plan.refs import SinkKind, SinkRef
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.ledger import COLUMNS, TABLE, Entry, Ledger, witness_text
+from pipelines.tables.write_terms import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
+from pipelines.tables.writes.base import Call, Committed, Refused, Target
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 
@@ -41,13 +42,14 @@ def run_once(engine: Engine, work: Work, *, name: str = "transaction", restore_d
         batch.callback.observer.before_run_once()
     url = engine.url
     shown = f"{url.get_backend_name()}://{url.host or ''}/{url.database or ''} {name}"
+    ref = SinkRef(SinkKind.OTHER, _KIND, name)
     transaction = _Transaction(engine, work, batch.call, restore_deleted=restore_deleted)
     with batch.outcomes.noting(shown, lambda: transaction.fingerprint):
         if not batch.callback.exactly_once:
             transaction.write_plainly()
-            batch.report(_KIND, shown, Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off"))
+            batch.report(ref, shown, Guarantee(AT_LEAST_ONCE, "exactly_once_writes is off"))
             return True
-        return not batch.once(_KIND, name, shown, transaction)
+        return not batch.once(ref, shown, transaction)
 
 
 class _Transaction(Target):

@@ -11,12 +11,12 @@ from pyspark import Accumulator, AccumulatorParam
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
-from pipelines.delivery.base import Delivery
 from pipelines.formats.arrow_types import all_nullable
 from pipelines.formats.internal import decode_rows
 from pipelines.operators.columns import DEAD, escaped_name
 from pipelines.sources.parts import SourcePart
 from pipelines.spark.arrow_frames import arrow_schema, frame_of
+from pipelines.tables.batch import Delivery
 from statestore.errors import InvalidConfig
 
 # A batch up to this size is read once, in the driver. Each action on it then saves a round of Python workers.

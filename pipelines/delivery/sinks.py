@@ -8,16 +8,18 @@ import structlog
 from pyspark.sql import SparkSession
 from pyspark.sql.types import StructType
 
-from pipelines.delivery.base import Delivery, Sink, sink_failed
+from pipelines.delivery.arrow_sink import ArrowSink
+from pipelines.delivery.base import Sink, sink_failed
 from pipelines.delivery.callback import CallObserver, GuardedCallback, OnWrite
 from pipelines.delivery.guarantees import is_callback
-from pipelines.delivery.lake.sink import LakeSink
-from pipelines.delivery.lake.support import FORMATS, why_driver_cannot_write
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink
-from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.spark.frames import cloned
+from pipelines.tables.arrow.support import why_driver_cannot_write
+from pipelines.tables.batch import Delivery
+from pipelines.tables.formats import format_named
+from pipelines.tables.writer import Writer
 from statestore.config import KafkaConfig
 
 log = structlog.get_logger()
@@ -47,8 +49,8 @@ def sink_of(
         stock = StockQuerySink(session, schema, writer, owner)
         reason = why_driver_cannot_write(session, schema, writer) if uses_arrow else "script_arrow is off"
         if not reason:
-            return LakeSink(session, schema, writer, owner, stock)
-        if writer.format.lower() in FORMATS:
+            return ArrowSink(session, schema, writer, owner, stock)
+        if format_named(writer.format).has_arrow_writer:
             log.info("using Spark's writer", query=owner, because=reason)
         return stock
     callback = GuardedCallback(

@@ -10,12 +10,11 @@ It has one task and no state. A sink recognizes a retried batch by two values, b
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from pipelines.config import names
-from pipelines.delivery.base import Delivery, Sink
+from pipelines.delivery.base import Sink
 from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.job import StagedBatch
@@ -23,6 +22,8 @@ from pipelines.engine.local import At
 from pipelines.engine.sink_runner import SinkRunner
 from pipelines.operators.base import TRIGGER
 from pipelines.plan.stage import Stage, StageInput, StageOutput
+from pipelines.tables.batch import Delivery
+from pipelines.tables.owner import identity_of
 from statestore.errors import InvariantBroken, Unrecoverable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 DELIVERY = "delivery"
-_IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
 
 
 def delivery_stage(upstream: Stage, first_batch: int = 0) -> Stage:
@@ -50,11 +50,6 @@ def delivery_stage(upstream: Stage, first_batch: int = 0) -> Stage:
         upstream=upstream.name,
         on_error="stop",
     )
-
-
-def identity_of(*parts: str) -> str:
-    """A UUID that depends on these texts alone."""
-    return str(uuid.uuid5(_IDENTITIES, "\n".join(parts)))
 
 
 def stage_identity(attempts: ServerAttempts, generation: int = 0) -> str:

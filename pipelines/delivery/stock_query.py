@@ -10,7 +10,6 @@ it must be checked with each version of Spark, as must the checkpoint's layout.
 
 from __future__ import annotations
 
-import json
 import shutil
 import tempfile
 import threading
@@ -23,17 +22,17 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 from pyspark.sql.types import StructType
 
-from pipelines.delivery.base import Delivery, SinkFailed, secret_values, sink_failed
-from pipelines.delivery.delta_log import committed_version, delta_table
-from pipelines.delivery.file_log import FileLog
-from pipelines.delivery.iceberg_log import IcebergTable, Mark
-from pipelines.delivery.ledger import holds_batch, require_no_later_batch
+from pipelines.checkpoint.entries import is_committed, write_memory_checkpoint
+from pipelines.config.masking import secret_values
+from pipelines.delivery.base import sink_failed
 from pipelines.delivery.rows import DeliveredRows, tickets_of
-from pipelines.delivery.spark_logs import COMMIT_ENTRY, offsets_entry
-from pipelines.delivery.writer import Writer
 from pipelines.spark.frames import analyzed, cloned
 from pipelines.spark.java import temporary_folder
 from pipelines.spark.streams import stop_query
+from pipelines.tables.base import Table, TableSpec
+from pipelines.tables.batch import Delivery, SinkFailed
+from pipelines.tables.open import open_started_sink
+from pipelines.tables.writer import Writer
 
 _QUERY_OPTIONS = {
     # Spark allows complete mode only after an aggregate, and ours is in an earlier stage.
@@ -42,9 +41,6 @@ _QUERY_OPTIONS = {
     "spark.sql.streaming.numRecentProgressUpdates": "1",
     "spark.sql.streaming.pollingDelay": "50ms",
 }
-_FILE_SINK, _DELTA_SINK = "FileSink[", "DeltaSink["
-# -1 is the offset of an empty MemoryStream.
-_OFFSETS = offsets_entry(-1, processing_ms=0, conf={})
 
 
 def stream_writer(frame: DataFrame, said: Writer) -> DataStreamWriter:
@@ -86,9 +82,7 @@ class StockQuerySink:
         self._writer, self._owner = writer, owner
         self._is_memory = writer.format.lower() == "memory"
         self._is_open = False
-        self._file_log: FileLog | None = None
-        self._delta_path = ""
-        self._iceberg: IcebergTable | None = None
+        self._table = Table(self._session, TableSpec(writer.format, writer.options))
         self._running: _Running | None = None
         self._written: tuple[str, int] | None = None
         self._stopping = threading.Lock()
@@ -97,16 +91,8 @@ class StockQuerySink:
         if self._is_open:
             return
         running = self._start(str(uuid.uuid4()), 0, 1)
-        # Only Spark knows whether a format or a table is a file sink, and where a table's files are.
-        sink = running.query.streamingQuery().sink().toString()
-        if sink.startswith(_FILE_SINK):
-            self._file_log = FileLog(self._session, sink[len(_FILE_SINK) : -1])
-        elif sink.startswith(_DELTA_SINK):
-            self._delta_path = sink[len(_DELTA_SINK) : -1]
-        else:
-            self._iceberg = IcebergTable.of_sink(self._session, self._writer)
-        if self._iceberg is not None:
-            self._iceberg.use_new_file_names()
+        self._table = open_started_sink(self._session, self._writer, running.query.streamingQuery().sink().toString())
+        self._table.before_stream()
         if not self._is_memory:
             self._stop()
         self._is_open = True
@@ -117,12 +103,9 @@ class StockQuerySink:
             return 0
         try:
             self.open()
-            if not self._is_in_iceberg(delivery):
-                self._run(self._query_for(delivery), delivery)
-            if self._iceberg is not None:
-                self._iceberg.revert_duplicates(Mark(delivery.identity))
-                # The script's session has its own cache of tables, which must show the new rows.
-                IcebergTable(self._script_session, self._writer.table, self._writer.options).load()
+            if (running := self._query_for(delivery)) is not None:
+                self._run(running, delivery)
+            self._table.after_batch(delivery.identity, self._script_session)
         except Exception as error:
             # A memory sink's rows live in its query.
             if not (self._is_memory and self._running and self._running.query.isActive()):
@@ -138,25 +121,17 @@ class StockQuerySink:
     def close(self) -> None:
         self._stop()
 
-    def _is_in_iceberg(self, delivery: Delivery) -> bool:
-        """Whether the sink is an Iceberg table that holds this batch. Raises if it holds a later one, or cannot tell."""
-        if self._iceberg is None or self._running is not None:
-            return False
-        last = self._iceberg.last_batch(delivery.identity, delivery.batch_id, delivery.planned_ms)
-        return holds_batch(delivery.batch_id, last=last)
-
-    def _query_for(self, delivery: Delivery) -> _Running:
+    def _query_for(self, delivery: Delivery) -> _Running | None:
+        """The query that takes this batch next; None if the sink must not get it again."""
         running = self._running
         if self._is_memory:
             return running or self._start(delivery.identity, 0, 1)
-        batch_id = delivery.batch_id if self._file_log is None else self._file_log.claim(self._owner, delivery)
+        batch_id = self._table.claim(self._owner, delivery)
         if running is not None and (running.identity, running.next_id) == (delivery.identity, batch_id):
             return running
         self._stop()
-        if self._delta_path:
-            # Delta would skip the batch silently.
-            committed = committed_version(delta_table(self._session, path=self._delta_path), delivery.identity)
-            require_no_later_batch(batch_id, last=committed)
+        if self._table.must_skip(delivery):
+            return None
         tasks = min(delivery.partitions, self._session.sparkContext.defaultParallelism)
         return self._start(delivery.identity, batch_id, tasks)
 
@@ -164,7 +139,7 @@ class StockQuerySink:
         running.stream.addData(self._java.PythonUtils.toSeq(tickets_of(delivery, running.tasks)))
         running.query.processAllAvailable()
         # That call also returns when the query is stopped.
-        if not (running.checkpoint / "commits" / str(running.next_id)).exists():
+        if not is_committed(running.checkpoint, running.next_id):
             raise SinkFailed("the delivery query stopped before it had written the batch")
         running.next_id += 1
 
@@ -176,7 +151,7 @@ class StockQuerySink:
         writer = stream_writer(self._rows.of_tickets(DataFrame(stream.toDF(), self._session)), self._writer)._jwrite
         checkpoint = Path(tempfile.mkdtemp(prefix="delivery-", dir=temporary_folder(self._session)))
         try:
-            _write_checkpoint(checkpoint, identity, batch_id)
+            write_memory_checkpoint(checkpoint, identity, batch_id)
             writer.option("checkpointLocation", f"file:{checkpoint}")
             query = writer.start() if self._writer.table is None else writer.toTable(self._writer.table)
         except BaseException:
@@ -202,13 +177,3 @@ class StockQuerySink:
                 stop_query(StreamingQuery(running.query), self._session.sparkContext)
             finally:
                 shutil.rmtree(running.checkpoint, ignore_errors=True)
-
-
-def _write_checkpoint(folder: Path, identity: str, next_id: int) -> None:
-    files = {"metadata": json.dumps({"id": identity})}
-    if next_id > 0:
-        files |= {f"offsets/{number}": _OFFSETS for number in range(max(0, next_id - 2), next_id)}
-        files[f"commits/{next_id - 1}"] = COMMIT_ENTRY
-    for name, text in files.items():
-        (folder / name).parent.mkdir(exist_ok=True)
-        (folder / name).write_text(text)

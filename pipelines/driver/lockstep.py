@@ -222,7 +222,7 @@ class Lockstep:
                 "the stages of a query are out of step",
                 query=driver.stage.query,
                 batches=f"{before.stage.name}: {before.done.batch}, {driver.stage.name}: {driver.batch}",
-                hint="if a reset, rewind or clone was interrupted, run it again",
+                hint="if a reset, rewind, `recover --at` or clone was interrupted, run it again",
             )
         reach("chain.between-stages")
         job = self._job(driver, self._following_plan(before, driver, version), version, corrections)

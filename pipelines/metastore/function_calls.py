@@ -11,8 +11,9 @@ from dataclasses import asdict, dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
-from pipelines.delivery.write_terms import APPENDING, AT_LEAST_ONCE, IDEMPOTENT
 from pipelines.metastore.pipeline_body import EarlierCalls, PipelineBody, SeenWrites
+from pipelines.tables.formats import APPENDING
+from pipelines.tables.write_terms import AT_LEAST_ONCE, IDEMPOTENT
 
 CHANGING_TARGET = "writes to a target that changes with the batch id or the call"
 
@@ -150,7 +151,11 @@ class FunctionHistory:
         """The writes of the last revision that made any, unless a later one has shown that it makes none."""
         is_own = self.record.get("writes") or Calls.of(self.record).has_finished
         known = self.record if is_own else self.before
-        return {"writes": list(known.get("writes", ())), "plain_appends": list(known.get("plain_appends", ()))}
+        seen: SeenWrites = {
+            "writes": list(known.get("writes", ())),
+            "plain_appends": list(known.get("plain_appends", ())),
+        }
+        return {**seen, "write_refs": list(refs)} if (refs := known.get("write_refs")) else seen
 
     def _entries(self) -> list[EarlierCalls]:
         if "revisions" in self.before:

@@ -62,6 +62,8 @@ _REPORTED = (
     "change_options",
     "outputs",
     "in_use",
+    "in_use_refs",
+    "write_refs",
     "rewind_obstacle",
     "replay",
 )
@@ -198,6 +200,8 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
         changes = {"backfill": new["backfill"]} if new.get("backfill") else {}
         if "locations" in query and new.get("locations", query["locations"]) != query["locations"]:
             changes |= {"locations": new["locations"], "in_use": query.get("in_use", query["locations"])}
+            in_use_refs = query.get("in_use_refs" if "in_use" in query else "location_refs", {})
+            changes |= {"location_refs": new.get("location_refs", {}), "in_use_refs": in_use_refs}
         if new.get("starts_afresh"):
             changes["starts_afresh"] = True
         if new.get("differences") and "differences" not in query:
@@ -212,7 +216,7 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
 
 def _unseen(query: dict[str, Any]) -> dict[str, Any]:
     """The record of a query that the newest deploy has not seen, and of which it therefore expects nothing."""
-    record = {field: value for field, value in query.items() if field != "locations"}
+    record = {field: value for field, value in query.items() if field not in ("locations", "location_refs")}
     if "replay" in record:
         record["replay"] = {**record["replay"], "filters": ""}
     return record | {"calls": {}} if has_calls(query) else record

@@ -80,6 +80,7 @@ class SeenWrites(TypedDict):
     """
 
     writes: list[list[str]]
+    write_refs: NotRequired[list[dict[str, str]]]
     plain_appends: list[str]
     revisions: NotRequired[list[EarlierCalls]]
 

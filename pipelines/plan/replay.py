@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any
+
+from pipelines.plan.refs import TableRef
 
 
 class Cause(StrEnum):
@@ -42,25 +44,20 @@ _OF_BACKFILLS = frozenset(Cause) - {Cause.RATE_LIMIT, Cause.STATIC_CLOCK}
 _OF_REWINDS = frozenset(Cause) - {Cause.INITIAL_STATE, Cause.RATE_LIMIT}
 
 
-class JoinedTable(NamedTuple):
-    """A static side of a query. `location` is empty if it has none, as with a table of a database."""
-
-    location: str
-    is_delta: bool = False
-
-
 @dataclass(frozen=True)
 class ReplayVerdict:
     """What one query allows, as its plan shows.
 
-    can_remove_rows: a rewind can restore its sink.
+    joins: its static sides.
+    can_remove_rows: a rewind restores its sink, unless there is a `sink_obstacle`, for which it is rejected.
     filters: a hash of the values in its conditions; empty if it has none, or if the hash is of other code.
     """
 
     causes: tuple[Cause, ...] = ()
-    joins: tuple[JoinedTable, ...] = ()
+    joins: tuple[TableRef, ...] = ()
     can_remove_rows: bool = False
     filters: str = ""
+    sink_obstacle: str = ""
 
     @property
     def against_backfills(self) -> tuple[Cause, ...]:
@@ -85,5 +82,6 @@ class ReplayVerdict:
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> ReplayVerdict:
-        joins = tuple(JoinedTable(*each) for each in stored["joins"])
-        return cls(tuple(map(Cause, stored["causes"])), joins, stored["can_remove_rows"], stored["filters"])
+        joins = tuple(TableRef(*each) for each in stored["joins"])
+        causes = tuple(map(Cause, stored["causes"]))
+        return cls(causes, joins, stored["can_remove_rows"], stored["filters"], stored.get("sink_obstacle", ""))

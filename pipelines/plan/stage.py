@@ -195,3 +195,13 @@ def fingerprint_of(value: Any) -> str:
 
 def _canonical(value: Any) -> str:
     return json.dumps(value, sort_keys=True, separators=(",", ":"))
+
+
+def is_of_duplicates(store: str) -> bool:
+    """Whether this store of a script's stage belongs to a deduplication. Stores are named by their operator's kind."""
+    return store.startswith("deduplicate-")
+
+
+def is_expiry_of_duplicates(store: str) -> bool:
+    """Whether it is the second store, which only `dropDuplicatesWithinWatermark` has."""
+    return is_of_duplicates(store) and store.endswith("-expiry")

@@ -7,36 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from urllib.parse import unquote
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 
-from pipelines.delivery.sink_entries import Entries
 from pipelines.formats.records import Records
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.reads.result_table import between_batches, partitions_of
 from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.tables.formats import format_named
+from pipelines.tables.local import read_local
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.admin import Admin
 from statestore.kafka.blocks import BlockReader
-
-_LOG = "_spark_metadata"
-_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
-# Partition values are text. Those of other types stay text.
-_PARTITION_TYPES = {
-    "boolean": pa.bool_(),
-    "tinyint": pa.int8(),
-    "smallint": pa.int16(),
-    "int": pa.int32(),
-    "bigint": pa.int64(),
-    "float": pa.float32(),
-    "double": pa.float64(),
-    "date": pa.date32(),
-}
 
 
 def readable_queries(row: PipelineDefinition) -> list[QueryRecord]:
@@ -69,7 +54,7 @@ def read_result(row: PipelineDefinition, name: str, kafka: KafkaConfig, *, timeo
             hint="read the sink itself; the API reads this cluster's topics, and Parquet and Delta at absolute local paths",
         )
     try:
-        return _from_delta(folder) if query.sink.lower().startswith("delta") else _from_parquet(query, folder)
+        return read_local(query.declared.sink.format, folder, dict(query.columns))
     except OSError as error:
         hint = "wait for the query's first batch; the folder must be on the machine of `rollforward serve`"
         raise Unavailable("cannot read the query's sink", sink=query.sink, error=error, hint=hint) from error
@@ -80,9 +65,9 @@ def _queries(row: PipelineDefinition) -> tuple[QueryRecord, ...]:
 
 
 def _folder(query: QueryRecord) -> Path | None:
-    kind, _, location = query.sink.partition(" ")
-    path = Path(location.removeprefix("file://").removeprefix("file:"))
-    return path if kind.lower() in ("parquet", "delta") and path.is_absolute() else None
+    sink = query.declared.sink
+    path = Path(sink.target.removeprefix("file://").removeprefix("file:"))
+    return path if format_named(sink.format).has_arrow_writer and path.is_absolute() else None
 
 
 def _from_topic(
@@ -124,53 +109,3 @@ def _newest(partitions: Iterable[Iterable[Records]]) -> list[tuple[bytes | None,
             last.update(zip(block.keys.to_pylist(), timed, strict=True))
         newest |= {key: each for key, each in last.items() if key not in newest or each[0] >= newest[key][0]}
     return [(key, value) for key, (_, value) in newest.items() if value is not None]
-
-
-def committed_files(folder: Path) -> tuple[int, list[Path]]:
-    """The last batch in the log of Spark's file sink, or -1, and the files that a reader takes.
-
-    Those are listed by the newest compacted batch and the later ones.
-    """
-    logs = {int(log.stem): log for log in (folder / _LOG).glob("[0-9]*") if log.suffix in ("", ".compact")}
-    first = max((batch for batch, log in logs.items() if log.suffix), default=0)
-    entries = Entries([logs[batch] for batch in sorted(logs) if batch >= first])
-    return max(logs, default=-1), [Path(each.path) for each in entries]
-
-
-def _from_parquet(query: QueryRecord, folder: Path) -> tuple[int, pa.Table]:
-    if not (folder / _LOG).is_dir():
-        raise FileNotFoundError(folder / _LOG)
-    batch, files = committed_files(folder)
-    tables = [_file_rows(query, file) for file in files]
-    if not tables:
-        return batch, pa.table({name: pa.nulls(0) for name, _ in query.columns})
-    return batch, pa.concat_tables(tables, promote_options="permissive")
-
-
-def _file_rows(query: QueryRecord, file: Path) -> pa.Table:
-    """A file's rows with the values of its partition. A column that the script has gained since is null."""
-    rows = pq.ParquetFile(file, coerce_int96_timestamp_unit="us").read()
-    partition = {
-        unquote(name): unquote(value) for name, _, value in (part.partition("=") for part in file.parent.parts)
-    }
-    columns = {}
-    for name, kind in query.columns:
-        if name in rows.column_names:
-            # Spark's default encoding of an instant does not say that it is in UTC.
-            columns[name] = rows[name].cast(pa.timestamp("us", "UTC")) if kind == "timestamp" else rows[name]
-        elif partition.get(name) in (None, "", _NULL_PARTITION):
-            columns[name] = pa.nulls(len(rows))
-        else:
-            columns[name] = pa.repeat(partition[name], len(rows)).cast(_PARTITION_TYPES.get(kind, pa.string()))
-    return pa.table(columns)
-
-
-def _from_delta(folder: Path) -> tuple[int, pa.Table]:
-    from deltalake import DeltaTable
-    from deltalake.exceptions import DeltaError
-
-    try:
-        table = DeltaTable(folder)
-        return table.version(), table.to_pyarrow_table()
-    except DeltaError as error:
-        raise OSError(str(error)) from error

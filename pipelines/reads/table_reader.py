@@ -86,7 +86,8 @@ class TableReader:
             return ""
         if past.cut.batch < newest.next_floor or past.may_be_undone():
             return (
-                "only the result topic has its closed windows, and a reset, rewind or backfill has changed them since"
+                "only the result topic has its closed windows, and a reset, rewind, `recover --at` or backfill "
+                "has changed them since"
             )
         return ""
 

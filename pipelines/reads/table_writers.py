@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from sqlalchemy import case, func, select
 
 from pipelines.metastore.registry import BatchRow, Registry
+from pipelines.plan.refs import overlaps
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from statestore.runtime.clock import Deadline
 
 _CACHED_S = 30.0
-
-
-def reads_output(table: str, outputs: Sequence[str]) -> bool:
-    """Whether a stream from the location `table`, which may be a glob, gets files that are written to `outputs`."""
-    read = table.split("/")
-    for written in (output.split("/") for output in outputs):
-        is_same = all(name == glob or fnmatchcase(name, glob) for name, glob in zip(written, read, strict=False))
-        # By default, Spark descends only into the folders of partitions.
-        if is_same and all("=" in name for name in written[len(read) :]):
-            return True
-    return False
 
 
 class Written(NamedTuple):
@@ -47,7 +35,11 @@ class TableWriters:
         if self._expiry.has_passed:
             self._queries = self._read()
             self._expiry = Deadline(_CACHED_S)
-        return [(pipeline, query) for pipeline, query in self._queries if reads_output(table, query.outputs)]
+        return [
+            (pipeline, query)
+            for pipeline, query in self._queries
+            if any(overlaps(table, output) for output in query.outputs)
+        ]
 
     def _read(self) -> list[tuple[str, QueryRecord]]:
         found: list[tuple[str, QueryRecord]] = []

@@ -15,9 +15,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pipelines.admin.script_query import FoundQuery
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan.refs import QueryRefs
 from pipelines.script_runtime.idle_script import IdleScript
-from pipelines.script_runtime.queries.locations import default_checkpoint, sink_and_state
-from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, OWN_CHECKPOINT
+from pipelines.script_runtime.queries.locations import absolute_refs, default_checkpoint
+from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.spark_state.query import root_cause
 from pipelines.spark import child_process
 from pipelines.spark.errors import SPARK_ERRORS
@@ -50,21 +51,19 @@ class _Calls:
         row, settings, started, record = self._row, self._settings, self.idle.started, self._records[query]
         if query in started:
             frame, planned = started[query]
-            _, state = sink_and_state(frame.sparkSession, planned, row.name, settings)
-            return FoundQuery(row, settings, record, frame.sparkSession, frame, planned, self._checkpoint(query, state))
+            checkpoint = self._checkpoint(record, absolute_refs(frame.sparkSession, planned, row.name, settings))
+            return FoundQuery(row, settings, record, frame.sparkSession, frame, planned, checkpoint)
         if self._failure is not None or not started:
             raise self.idle.explained(self._failure or InvalidInput("the script starts no query", pipeline=row.name))
         frame, _ = next(reversed(started.values()))
-        checkpoint = self._checkpoint(query, record.current[1])
+        checkpoint = self._checkpoint(record, record.used)
         return FoundQuery(row, settings, record, frame.sparkSession, checkpoint=checkpoint)
 
-    def _checkpoint(self, query: str, state: str) -> str | None:
-        """The location of Spark's checkpoint, from the `state` of the query's record."""
-        if state.startswith(DEFAULT_CHECKPOINT):
-            return default_checkpoint(
-                state.removeprefix(DEFAULT_CHECKPOINT), self._row.deployed_at, self._records[query]
-            )
-        return state.removeprefix(OWN_CHECKPOINT) if state.startswith(OWN_CHECKPOINT) else None
+    def _checkpoint(self, record: QueryRecord, refs: QueryRefs) -> str | None:
+        """The location of Spark's checkpoint."""
+        if (found := refs.checkpoint) is None:
+            return None
+        return default_checkpoint(found.path, self._row.deployed_at, record) if found.is_default else found.path
 
 
 def main() -> None:

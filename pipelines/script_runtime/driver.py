@@ -20,7 +20,6 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.writer import Writer
 from pipelines.driver.pipeline import PipelineDriver
 from pipelines.driver.progress import Activity
 from pipelines.host.error_record import ErrorRecord
@@ -53,6 +52,7 @@ from pipelines.scripts.deployment.shared_variables import deployed_variables
 from pipelines.scripts.deployment.time_zone import local_zone, use_zone
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
+from pipelines.tables.writer import Writer
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
 from statestore.runtime import logs

@@ -16,10 +16,9 @@ from dataclasses import dataclass, replace
 from pyspark.sql import DataFrame
 
 from pipelines.admin.export_point import ExportPoint, export_point, stored_pages
+from pipelines.checkpoint.export import LastBatch, NewCheckpoint
+from pipelines.checkpoint.position import SourceOffsets
 from pipelines.config.settings import Settings
-from pipelines.delivery.file_log import FileLog, last_written, sink_target
-from pipelines.delivery.guarantees import is_file_format
-from pipelines.delivery.hadoop import Folder
 from pipelines.delivery.local_paths import require_shared
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
@@ -28,17 +27,19 @@ from pipelines.metastore.statement import Job, add_query
 from pipelines.script_runtime.idle_script import IdleScript
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.scripts.compiler.catalyst import kafka_sources
-from pipelines.scripts.compiler.offsets import SourceOffsets
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.deployment.notices import merged
 from pipelines.scripts.spark_state.export import STEPS, QueryExport, not_exportable
 from pipelines.scripts.spark_state.exportable import why_not_exportable
-from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
 from pipelines.scripts.spark_state.query import root_cause
 from pipelines.spark import child_process
 from pipelines.spark.cluster import is_cluster
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.checkpoints import last_written
+from pipelines.tables.formats import is_file_format
+from pipelines.tables.open import open_sink
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.runtime import logs
 
@@ -124,10 +125,10 @@ class Exporter:
         point, session = self._request.point, frame.sparkSession
         assert planned.compiled is not None
         number = point.batch_id
-        kind, path = sink_target(session, planned.writer)
-        if is_file_format(kind):
+        sink = open_sink(session, planned.writer)
+        if is_file_format(sink.spec.format):
             # A file sink numbers its batches itself.
-            number = -1 if path is None else FileLog(session, path).last()
+            number = sink.last_batch("")
             if number < 0:
                 raise not_exportable(self._request.query, "the folder of its file sink has no `_spark_metadata`")
         sources = list(_source_offsets(frame, planned.compiled, point))

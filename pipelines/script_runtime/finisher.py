@@ -18,12 +18,12 @@ from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.script_runtime.driver import ScriptDriver
 from pipelines.script_runtime.earlier_versions import NOT_REACHED
 from pipelines.script_runtime.hosting import service_environment
 from pipelines.script_runtime.queries.live import LiveQuery
+from pipelines.tables.writer import Writer
 from statestore.errors import text_of
 from statestore.failpoints import reach
 from statestore.runtime import logs

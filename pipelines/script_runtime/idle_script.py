@@ -13,7 +13,6 @@ from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.script_runtime.hosting import program, service_environment
@@ -30,6 +29,7 @@ from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.shared_variables import deployed_variables
 from pipelines.scripts.deployment.time_zone import use_zone
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.writer import Writer
 from statestore.errors import RollforwardError
 
 _POLL_S = 0.05

@@ -25,7 +25,6 @@ from pipelines.config.cores import spark_cores
 from pipelines.config.names import spark_folder
 from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import is_callback
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.jobs import require_same_code
 from pipelines.plan.stage import Stage
@@ -44,9 +43,9 @@ from pipelines.script_runtime.hosting.restarts import (
 from pipelines.script_runtime.hosting.spark_guard import guard_jvm
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
+    absolute_refs,
     check_batch_writes,
     require_shared_query,
-    sink_and_state,
     unshared_notices,
 )
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
@@ -60,10 +59,10 @@ from pipelines.scripts.compiler.task_counts import idle_core_notices
 from pipelines.scripts.compiler.tuning import delta_notices, state_notices
 from pipelines.scripts.deployment import variables
 from pipelines.scripts.deployment.bundle import Bundle
-from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, Inspection, Packages, Request, Script
+from pipelines.scripts.deployment.definition import Inspection, Packages, Request, Script
 from pipelines.scripts.deployment.java_kafka import equivalent_settings
 from pipelines.scripts.deployment.libraries import is_installed
-from pipelines.scripts.deployment.missing_packages import require_delta
+from pipelines.scripts.deployment.missing_packages import require_package
 from pipelines.scripts.deployment.older_spark import ANSI, ansi_notice
 from pipelines.scripts.deployment.other_brokers import unreachable_notices
 from pipelines.scripts.deployment.project_files import ProjectFiles
@@ -74,6 +73,7 @@ from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
 from pipelines.scripts.deployment.variable_reads import VariableReads
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput, RollforwardError
 
 _QUIET_S = 10.0
@@ -301,8 +301,7 @@ class Inspector:
     def _plan(self, frame: DataFrame, writer: Writer) -> LiveQuery:
         _, script, planner = self._first = self._first or self._describe()
         writer = redirected(script.cloning, frame.sparkSession, writer)
-        if writer.format.lower() == "delta":
-            require_delta(frame.sparkSession)
+        require_package(frame.sparkSession, writer.format)
         planned = planner.plan(frame, writer, self._queries)
         require_shared_query(frame, planned, self._request.pipeline, self._settings)
         self._notices += unshared_notices(frame, planned, self._request.pipeline, self._settings)
@@ -353,13 +352,14 @@ class Inspector:
         return replace(planned, record=with_lineage(record, frame, writer, self._settings, self._secrets.masked))
 
     def _with_locations(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
-        sink, state = sink_and_state(frame.sparkSession, planned, self._request.pipeline, self._settings)
+        refs = absolute_refs(frame.sparkSession, planned, self._request.pipeline, self._settings)
         # The default is below this machine's home, and must not make a deploy from another one a change.
-        if state.startswith(DEFAULT_CHECKPOINT) and planned.record.state.startswith(DEFAULT_CHECKPOINT):
-            state = planned.record.state
-        locations = (self._secrets.masked(sink), self._secrets.masked(state))
+        if refs.has_default_checkpoint and planned.record.declared.has_default_checkpoint:
+            refs = replace(refs, checkpoint=planned.record.declared.checkpoint)
+        refs = refs.masked(self._secrets.masked)
+        record = replace(planned.record, locations=refs.texts(planned.record.state), location_refs=refs.to_json())
         starts_afresh = discards_checkpoint(frame.sparkSession, planned, self._deletions)
-        return replace(planned, record=replace(planned.record, locations=locations, starts_afresh=starts_afresh))
+        return replace(planned, record=replace(record, starts_afresh=starts_afresh))
 
     def _kafka_advice(self, frame: DataFrame, writer: Writer) -> list[str]:
         """The service's settings for the Java truststores and logins of a query."""

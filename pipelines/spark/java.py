@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any
 
+from pyspark.sql import SparkSession
+
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
@@ -75,3 +77,11 @@ def called(owner: Any, method: str, *arguments: Any) -> Any:
     names = (f"{method}$default${number}" for number in count(len(arguments) + 1))
     defaults = [getattr(owner, name)() for name in takewhile(dir(owner).__contains__, names)]
     return getattr(owner, method)(*arguments, *defaults)
+
+
+def private_field(owner: Any, name: str) -> Any:
+    """The value of a private field."""
+    # Scala puts the name of the class before that of a field which an inner class uses.
+    (field,) = (each for each in owner.getClass().getDeclaredFields() if each.getName().rpartition("$$")[2] == name)
+    field.setAccessible(True)
+    return field.get(owner)

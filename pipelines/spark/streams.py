@@ -142,7 +142,7 @@ class Execution:
                 time.sleep(0 if committed.isDefined() else _POLL_S)
                 lock.lock()
             self.held_at = outer_held_at or time.monotonic()
-            reach("reload.held")
+            reach("sink-backfill.held")
             yield
         except Fenced:
             # A file sink's log may be left with batch ids that the query would skip. It must not write again.

@@ -11,7 +11,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from ops.machine.testing import session
+from ops.machine.small_session import session
 from pipelines.testing.case import OUTPUT, case_folders, read_folder
 from pipelines.testing.run import run_case
 from tests import ROOT

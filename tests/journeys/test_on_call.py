@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 
 import requests
 
-from ops.dagster.reload import ask_graphql
+from ops.actions.dagster_reload import ask_graphql
 from tests.journeys.intervals import BACKFILL_CRON
 from tests.journeys.topics import latest, send
 from tests.journeys.user import HOME, WAIT_S

@@ -5,7 +5,6 @@ from unittest.mock import patch
 
 from confluent_kafka import Producer
 
-from pipelines.delivery.lake.support import is_lake
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
@@ -14,6 +13,7 @@ from pipelines.script_runtime.queries.launcher import Launcher
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.arrow.support import is_lake
 from statestore.kafka.admin import Admin
 from tests.support.chains import services_of
 

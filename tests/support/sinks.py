@@ -4,13 +4,13 @@ import pyarrow as pa
 from pyspark.sql.types import LongType, StructField, StructType
 
 from ops.machine.environment import script_jars
-from pipelines.delivery.base import Delivery
-from pipelines.delivery.stage import identity_of
 from pipelines.formats.internal import encode_rows, port_key
 from pipelines.formats.records import GivenRecords
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
 from pipelines.sources.parts import InMemoryPart, SourcePart
 from pipelines.spark_compat import DELTA_EXCLUDES
+from pipelines.tables.batch import Delivery
+from pipelines.tables.owner import identity_of
 
 DELTA = DELTA_PACKAGE
 DELTA_OPTIONS = {

@@ -6,8 +6,8 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from pipelines.admin.on_spark.points import spark_point_store
-from pipelines.admin.on_spark.restore import SparkRestore
-from pipelines.admin.restore_sink import check_marked, restore_marked
+from pipelines.admin.on_spark.rewind import SparkRewind
+from pipelines.admin.rewind_sink import check_marked, restore_marked
 from pipelines.admin.script_query import FoundQuery
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, deploy_job
@@ -74,17 +74,17 @@ class SparkJob(ScriptPipeline):
         self._started = None, None
 
     def restore(self, *, removes_rows=True):
-        return SparkRestore(self.row, QUERY, self.settings, self.registry, removes_rows=removes_rows)
+        return SparkRewind(self.row, QUERY, self.settings, self.registry, self.call, removes_rows=removes_rows)
 
     def check(self, point):
         if point.sink:
             assert self.call(QUERY, check_marked, point.sink)
-        return self.restore().check(point, self.call)
+        return self.restore().check(point)
 
     def rewind(self, point, rewind_id="first"):
         if point.sink:
             self.call(QUERY, restore_marked, point.sink, rewind_id)
-        return self.restore().apply(point, self.call)
+        return self.restore().apply(point)
 
     def numbers(self):
         return sorted(row.n for row in self.session.read.format(self.sink).load(str(self.output)).collect())

@@ -7,9 +7,9 @@ import pytest
 
 from pipelines.config.names import dead_letter_topic
 from pipelines.config.secrets import Secrets
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.queries.launcher import ScriptSpark
 from pipelines.spark.script_session import job_session
+from pipelines.tables.writer import Writer
 from tests.support.chains import ChainWorld
 from tests.support.pyspark_jobs.oracle import compiled, kafka_orders
 from tests.support.service import UP, Service

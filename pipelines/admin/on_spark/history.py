@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from heapq import merge
 
-from pipelines.delivery.restore.plan import OTHER_IDENTITIES
+from pipelines.tables.base import OTHER_IDENTITIES
 from statestore.snapshots.points import START, PointEntry, PointStore, RestorePoint
 
 

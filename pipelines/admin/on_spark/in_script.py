@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
-from pipelines.admin.on_spark.checkpoint import StatelessCheckpoint, locations_of
-from pipelines.admin.on_spark.delta_input import require_delta_input
-from pipelines.admin.on_spark.points import READ_AGAIN_HINT, Locations, SparkPosition, is_delta_offset, parse_offset
-from pipelines.admin.replay_start import ReplayStart
+from pyspark.sql import SparkSession
+
+from pipelines.admin.on_spark.locations import locations_of
+from pipelines.admin.on_spark.points import READ_AGAIN_HINT, Locations, SparkPosition, StreamedTable
+from pipelines.admin.replay_start import MARGIN_MS, ReplayStart
 from pipelines.admin.script_query import FoundQuery
-from pipelines.delivery.base import without_secrets
+from pipelines.checkpoint.entries import is_table_offset, parse_offset
+from pipelines.checkpoint.move_back import StatelessCheckpoint
+from pipelines.config.masking import without_secrets
 from pipelines.scripts.compiler.rewind_obstacle import HAS_STATE
+from pipelines.tables.open import open_folder
+from pipelines.tables.sources import WHOLE_TABLE, SourceTable, next_version
 from statestore.errors import InvalidInput
-
-# Stands for a Delta source's last offset if no checkpoint has it: the query may have read all of the table.
-_WHOLE_TABLE = {"reservoirVersion": sys.maxsize}
 
 
 def check_position(
@@ -42,13 +44,46 @@ def check_position(
         raise _refusal(found, "it had another number of sources then", "choose a later time")
     latest_ms: list[int] = []
     for number, start in enumerate(map(parse_offset, position.offsets)):
-        end = _WHOLE_TABLE if last is None else parse_offset(last[number])
-        if not start and (last is None or is_delta_offset(end)):
+        end = WHOLE_TABLE if last is None else parse_offset(last[number])
+        if not start and (last is None or is_table_offset(end)):
             # It would start from the table's content today.
             raise _refusal(found, "it had not begun to read one of its tables", "choose a later time")
-        if is_delta_offset(start):
-            latest_ms += require_delta_input(found.session, locations.tables, start, end, replay)
+        if is_table_offset(start):
+            latest_ms += require_table_input(found.session, locations.tables, start, end, replay)
     return last, latest_ms
+
+
+def require_table_input(
+    session: SparkSession,
+    sources: Sequence[StreamedTable],
+    start: Mapping[str, Any],
+    end: Mapping[str, Any],
+    replay: ReplayStart | None,
+) -> list[int]:
+    """Raise `InvalidInput` unless one of the `sources` still has all between these two offsets.
+
+    If the rewind removes rows, the table's log must also last until their `replay`. The result then has the latest start
+    for which it does, unless it never expires.
+    """
+    opened = ((each.path, SourceTable(session, each.path, each.flags)) for each in sources)
+    if not (tables := [(path, table) for path, table in opened if table.has(start)]):
+        paths = ", ".join(without_secrets(source.path) for source in sources)
+        raise InvalidInput("a source table was deleted or replaced", tables=paths, hint=READ_AGAIN_HINT)
+    latest_ms = []
+    for path, table in tables:
+        if reason := table.why_unreadable(start, end):
+            raise _unreadable(path, reason)
+        if replay is not None and (expiry_ms := table.expiry_ms(start)) is not None:
+            latest_ms.append(expiry_ms - MARGIN_MS)
+            if replay.at_ms > latest_ms[-1]:
+                hint = replay.explained("raise its delta.logRetentionDuration, or choose a later time")
+                raise _unreadable(path, f"version {next_version(start)} is about to expire from its log", hint)
+    return latest_ms
+
+
+def _unreadable(path: str, reason: str, hint: str = "choose a later time") -> InvalidInput:
+    table = without_secrets(path)
+    return InvalidInput("the source table cannot be read again from this point", table=table, reason=reason, hint=hint)
 
 
 def restore_position(
@@ -59,7 +94,8 @@ def restore_position(
     checkpoint = StatelessCheckpoint(found.session, locations.checkpoint)
     _require_own(found, checkpoint, locations, position, query_ids)
     last = _last_offsets(checkpoint, batch, position)
-    return checkpoint.move_back(batch, position, locations.file_sink, known_batch=known_batch), last
+    sink = open_folder(found.session, locations.file_sink) if locations.file_sink else None
+    return checkpoint.move_back(position.query_id, batch, position.offsets, sink, known_batch=known_batch), last
 
 
 def _locations(found: FoundQuery, position: SparkPosition) -> Locations:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -18,12 +17,11 @@ from statestore.snapshots.points import PointStore, point_stores
 
 READ_AGAIN_HINT = "to read its input again, choose a starting position, and deploy with `--replace --start-fresh QUERY`"
 KEEPS_NO_CHECKPOINT = "the script keeps no checkpoint"
-TopicOffsets = dict[str, dict[int, int]]
 
 
 @dataclass(frozen=True)
-class DeltaSource:
-    """A Delta table that a query streams from. `flags` are the names of its options that are true, in lower case."""
+class StreamedTable:
+    """A table with versions that a query streams from. `flags` are the names of its options that are true, in lower case."""
 
     path: str
     flags: Sequence[str] = ()
@@ -35,7 +33,7 @@ class Locations:
 
     checkpoint: str
     file_sink: str = ""
-    tables: Sequence[DeltaSource] = ()
+    tables: Sequence[StreamedTable] = ()
 
     def masked(self, mask: Callable[[str], str]) -> Locations:
         """The same with `mask` applied to every URL."""
@@ -65,32 +63,8 @@ class SparkPosition:
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> SparkPosition:
         """The inverse of `to_json`."""
-        tables = [DeltaSource(**each) for each in stored["locations"]["tables"]]
+        tables = [StreamedTable(**each) for each in stored["locations"]["tables"]]
         return cls(**{**stored, "locations": Locations(**{**stored["locations"], "tables": tables})})
-
-
-def parse_offset(line: str) -> dict[str, Any]:
-    """The JSON in a source's line of the offset log; empty if the source has read nothing yet."""
-    # Version 2 of the log puts the source's name first.
-    return json.loads(line[line.index("{") :]) if "{" in line else {}
-
-
-def is_delta_offset(offset: Mapping[str, Any]) -> bool:
-    """Whether a parsed offset is Delta's. Kafka's has an object for each topic."""
-    return isinstance(offset.get("reservoirId"), str)
-
-
-def kafka_offsets(lines: Sequence[str]) -> TopicOffsets:
-    """The next offset to read in each partition. If several sources read one, it is the lowest."""
-    found: TopicOffsets = {}
-    for offset in map(parse_offset, lines):
-        if is_delta_offset(offset):
-            continue
-        for topic, ends in offset.items():
-            known = found.setdefault(topic, {})
-            for partition, end in ends.items():
-                known[int(partition)] = min(end, known.get(int(partition), end))
-    return found
 
 
 def restorable_record(row: PipelineDefinition, query: str) -> QueryRecord:

@@ -10,13 +10,12 @@ import structlog
 from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts import lineage
-from pipelines.backfill.scripts.appends import Append, append_of
+from pipelines.backfill.scripts.appends import append_of
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.backfill.scripts.judgement import NotIdempotent, objection_to
 from pipelines.backfill.scripts.keyed import Keyed, group_columns, keyed_of
 from pipelines.backfill.scripts.origins import with_origins
 from pipelines.backfill.scripts.time_choice import inferred_time, named_time, sink_columns, traced_time
-from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.backfill.scripts.trace import NotInPlace, Trace
 from pipelines.config.settings import Settings
 from pipelines.delivery.guarantees import is_callback
@@ -33,6 +32,8 @@ from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.compiler.task_counts import planned_tasks
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.base import TableSpec
+from pipelines.tables.time_column import TimeColumn
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ class Analysis:
     reads_tables: bool = False
     trace: Trace | None = None
     keyed: Keyed | None = None
-    append: Append | None = None
+    append: TableSpec | None = None
     traced: TimeColumn | None = None
     groups: tuple[int, ...] | None = None
     key: tuple[int, ...] = ()

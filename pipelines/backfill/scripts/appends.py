@@ -5,26 +5,21 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
-import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from types import FunctionType
 
 from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts.trace import NotInPlace
-from pipelines.delivery.formats import sink_format
-from pipelines.delivery.guarantees import is_callback, is_file_format
-from pipelines.delivery.hadoop import table_format
-from pipelines.delivery.write_terms import APPENDING
-from pipelines.delivery.writer import Writer
+from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.writes import capture
-from pipelines.delivery.writes.base import Write
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.spark.frames import cloned
+from pipelines.tables.base import Table, TableSpec
+from pipelines.tables.formats import APPENDING
+from pipelines.tables.open import open_sink, open_written
+from pipelines.tables.writer import Writer
+from pipelines.tables.writes.base import Write
 
-DELTA, JDBC = "delta", "jdbc"
-_DATABASES = re.compile(r"jdbc:(postgresql|mysql|mariadb):", re.IGNORECASE)
 _LOGGING = {"debug", "info", "warning"}
 _LOGGERS = {"log", "logger", "logging"}
 # What the arguments of a write may consist of. Without calls, they are the same in every batch.
@@ -34,35 +29,23 @@ _PLAIN = (
 )
 
 
-@dataclass(frozen=True)
-class Append:
-    """Where a query appends its rows: a table of the catalog, or else what `options` say. They may hold secrets."""
-
-    format: str
-    options: Mapping[str, str] = field(repr=False)
-    table: str | None = None
-    partition_by: tuple[str, ...] = ()
-
-    def option(self, name: str) -> str:
-        """The value of the option with this lower-case name; empty if it is not set."""
-        return next((value for key, value in self.options.items() if key.lower() == name), "")
-
-
-def append_of(frame: DataFrame, writer: Writer) -> Append:
+def append_of(frame: DataFrame, writer: Writer) -> TableSpec:
     """Describe the query's sink. Raises `NotInPlace` unless a backfill can replace its rows."""
     aggregates = jvm.contains(jvm.analyzed(frame), "AGGREGATE")
     if writer.output_mode != "append" and aggregates:
         raise NotInPlace(f"the sink gets the rows of {writer.output_mode} mode, so it is not known what it keeps")
     if is_callback(writer):
         return _of_function(frame, writer.function)
-    name = writer.format if writer.table is None else table_format(frame.sparkSession, writer.table, writer.format)
-    if sink_format(name).can_backfill:
-        return Append(name.lower(), writer.options, writer.table, writer.partition_by)
-    if is_file_format(name):
-        raise NotInPlace(f"{name} files cannot be rewritten without changing other rows")
-    if name.lower() == "kafka":
+    sink = open_sink(frame.sparkSession, writer)
+    if sink.spec.format == "kafka":
         raise NotInPlace("the query appends to Kafka, whose records cannot be replaced")
-    raise NotInPlace("rows can be replaced only in Delta, in Parquet, ORC and JSON files, and through JDBC")
+    return _if_replaceable(sink, by_function=False)
+
+
+def _if_replaceable(table: Table, *, by_function: bool) -> TableSpec:
+    if reason := table.why_not_replaceable(by_function=by_function):
+        raise NotInPlace(reason)
+    return table.spec
 
 
 def only_appends(frame: DataFrame, function: object) -> bool:
@@ -77,16 +60,12 @@ def is_append(write: Write) -> bool:
     return kind == "kafka" or (kind in APPENDING and write.mode == "append")
 
 
-def _of_function(frame: DataFrame, function: object) -> Append:
+def _of_function(frame: DataFrame, function: object) -> TableSpec:
     write = _only_write(frame, function)
     if write is None or write.mode != "append" or write.is_insert:
         raise NotInPlace("the foreachBatch function does more than append its rows with one call of `write`")
     kind, _, _ = write.destination({})
-    if kind == DELTA or (kind == JDBC and _DATABASES.match(write.option("url"))):
-        return Append(kind, write.options, write.table)
-    if kind == "files":
-        raise NotInPlace("files that foreachBatch appends have no log in which to replace them atomically")
-    raise NotInPlace("rows from foreachBatch can be replaced only in Delta, PostgreSQL, MariaDB and MySQL")
+    return _if_replaceable(open_written(write, kind), by_function=True)
 
 
 def _only_write(frame: DataFrame, function: object) -> Write | None:

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.backfill.scripts.time_column import CAST_IT, DATE, SECOND_US, STORABLE_S, TEMPORAL, TimeColumn
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.tables.time_column import CAST_IT, DATE, SECOND_US, STORABLE_S, TEMPORAL, TimeColumn
 from statestore.errors import InvalidInput
 
 # In hours, or days for a date: the furthest that a boundary moves, and that samples reach beyond it.

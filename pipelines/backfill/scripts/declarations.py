@@ -74,7 +74,7 @@ def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str
     plans = {query.name: query.backfill for query in queries}
     keys = by_query(upsert_keys(script.idempotent), queries)
     # A query that streams from a table has no backfills, but its rewind needs the declaration.
-    for_rewinds = {query.name for query in queries if query.tables and query.sink.startswith("foreachBatch")}
+    for_rewinds = {query.name for query in queries if query.tables and query.declared.sink.is_batch_function}
     for name in plans.keys() & keys.keys():
         if name in destinations:
             raise InvalidInput("a query takes --idempotent or --backfill-into, not both", query=name)
@@ -109,7 +109,7 @@ def _what_is_sent(query: str, plan: Mapping[str, Any]) -> str:
 
 
 def _require_distinct(destinations: Mapping[str, str], queries: Sequence[QueryRecord]) -> None:
-    used = {name for query in queries for name in (*query.topics, query.sink.partition(" ")[2])}
+    used = {name for query in queries for name in (*query.topics, query.declared.sink.target)}
     for query, destination in destinations.items():
         name = parse_destination(destination).name
         if name in used:

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from pipelines.backfill.live import Counts, Request, SentCounts
 from pipelines.backfill.readers import SinkReaders, readers_of, rewrites, would_rewrite
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
-from pipelines.backfill.scripts.appends import DELTA, JDBC
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import TOPIC, parse_destination
+from pipelines.plan.refs import SinkRef, TableRef
 from pipelines.scripts.compiler.lineage import location_of, target_location
+from pipelines.tables.formats import format_named
 
 
 class Downstream:
@@ -23,11 +24,8 @@ class Downstream:
 
     def _readers(self) -> SinkReaders:
         rows, masked = self._around.pipelines() if self._sinks else (), self._around.masked
-        readers = (
-            reader
-            for location, is_delta in self._sinks
-            for reader in readers_of(rows, masked(location), is_delta=is_delta)
-        )
+        tables = (each._replace(location=masked(each.location)) for each in self._sinks)
+        readers = (reader for table in tables for reader in readers_of(rows, table))
         return SinkReaders(list(dict.fromkeys(readers)), self._request.options.allow_differences)
 
     @property
@@ -59,19 +57,20 @@ class Downstream:
         return self._readers().warnings(rewrites(self._query, dry_run=self._request.dry_run))
 
 
-def _written(
-    query: ScriptQuery, found: Analysis, destination: str, known_writes: Sequence[Sequence[str]]
-) -> list[tuple[str, bool]]:
-    """The location of each table or folder that the backfill writes, and whether it may be a Delta table."""
+def _written(query: ScriptQuery, found: Analysis, destination: str, known_writes: Sequence[SinkRef]) -> list[TableRef]:
+    """The tables and folders that the backfill writes."""
     session, append = query.frame.sparkSession, found.append
     if destination:
         kind, path = parse_destination(destination)
-        return [] if kind == TOPIC else [(location_of(session, kind, path, None), kind == DELTA)]
+        return (
+            [] if kind == TOPIC else [TableRef(location_of(session, kind, path, None), format_named(kind).has_versions)]
+        )
     if found.plan.method == FUNCTION:
         # The stored record has the locations that the function was seen to write, but only since the last replacement.
         own = (each for record in query.script.queries if record.name == query.name for each in record.outputs)
-        earlier = (target_location(session, kind, target) for kind, target, *_ in known_writes)
-        return [(each, True) for each in dict.fromkeys((*own, *earlier))]
-    if append is None or append.format == JDBC:
+        earlier = (target_location(session, each) for each in known_writes)
+        return [TableRef(each, has_versions=True) for each in dict.fromkeys((*own, *earlier))]
+    if append is None:
         return []
-    return [(location_of(session, append.format, append.option("path"), append.table), append.format == DELTA)]
+    location = location_of(session, append.format, append.option("path"), append.table)
+    return [TableRef(location, format_named(append.format).has_versions)] if location else []

@@ -11,9 +11,9 @@ from time import sleep
 
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery
 from pipelines.backfill.scripts.source_times import record_times
-from pipelines.backfill.scripts.time_column import DAY_S
 from pipelines.backfill.scripts.trace import is_evaluable
 from pipelines.sources.samples import first_records, sampled_topic
+from pipelines.tables.time_column import DAY_S
 
 _EMPTY_TOPICS_S = 15.0
 

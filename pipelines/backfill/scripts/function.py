@@ -15,9 +15,8 @@ from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.backfill.scripts.judgement import OWN_VERSION, NotIdempotent, unsafe_write
 from pipelines.backfill.scripts.write_targets import Withheld, WriteTargets
-from pipelines.delivery.base import error_text, secret_values, without_secrets
-from pipelines.delivery.writes import capture, delta
-from pipelines.delivery.writes.base import Write
+from pipelines.config.masking import error_text, secret_values, without_secrets
+from pipelines.delivery.writes import capture
 from pipelines.delivery.writes.outcomes import WriteOutcomes, only_creates
 from pipelines.host.activity import working_for
 from pipelines.metastore.function_calls import CHANGING_TARGET
@@ -25,6 +24,8 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, QueryRecord
 from pipelines.spark.arrow_frames import frame_of
 from pipelines.spark.frames import cloned
+from pipelines.tables.open import has_session_transaction
+from pipelines.tables.writes.base import Write
 from statestore.errors import Unavailable
 from statestore.failpoints import reach
 
@@ -74,7 +75,7 @@ class BatchFunction:
             batch_id = (batch_id - _ID_STEP) % 2**31 - 2**31
             self._targets.begin_call(has_same_rows=True)
             self._call(frame, batch_id)
-        reach("reload.sent")
+        reach("sink-backfill.sent")
 
     def _call(self, frame: DataFrame, batch_id: int) -> None:
         if self._has_session_transaction():
@@ -114,7 +115,7 @@ class BatchFunction:
             raise NotIdempotent.of(self._record, f"{self._refused}; {_HALF_DONE}")
 
     def _has_session_transaction(self) -> bool:
-        return any(map(delta.has_session_transaction, (self._session, SparkSession.active())))
+        return any(map(has_session_transaction, (self._session, SparkSession.active())))
 
     def _write(self, outcomes: WriteOutcomes, write: Write) -> None:
         self._secrets.update(secret_values(write.options))

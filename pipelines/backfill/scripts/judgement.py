@@ -19,13 +19,13 @@ from types import FunctionType
 from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts.appends import is_append, is_message, only_appends
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.writes import delta
-from pipelines.delivery.writes.base import Write
+from pipelines.config.masking import without_secrets
 from pipelines.metastore.function_calls import Calls, Certainty, Objection, objection_of_calls
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.libraries import is_installed
+from pipelines.tables.open import open_written
+from pipelines.tables.writes.base import Write
 from statestore.errors import InvalidInput
 
 OWN_VERSION = "sets Delta's txnVersion, with which Delta would skip either the backfill or the live batches"
@@ -39,7 +39,8 @@ class NotIdempotent(InvalidInput):
     def of(cls, record: QueryRecord, reason: str, hint: str = "") -> NotIdempotent:
         """The error that names the function. `reason` says what it does."""
         hint = hint or "change the function, or name a destination with --backfill-into instead of --idempotent"
-        return cls(f"the {record.sink.replace(' ', ' function ', 1)} {reason}", query=record.name, hint=hint)
+        sink = record.declared.sink
+        return cls(f"the {sink.format} function {sink.target} {reason}", query=record.name, hint=hint)
 
 
 def objection_to(function: object, frame: DataFrame, own: Calls, earlier: Sequence[Calls] = ()) -> Objection | None:
@@ -60,7 +61,7 @@ def unsafe_write(write: Write) -> str:
     kind, _, target = write.destination({})
     if is_append(write):
         return f"appends to {without_secrets(target)}"
-    return OWN_VERSION if kind == "delta" and delta.has_own_transaction(write) else ""
+    return OWN_VERSION if open_written(write, kind).has_own_transaction(write) else ""
 
 
 def unsafe_source(function: object) -> str:

@@ -11,13 +11,13 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from pipelines.backfill.scripts import lineage
-from pipelines.backfill.scripts.time_column import NO_TIME, SECOND_US, TIMESTAMP, TimeColumn, epoch_seconds
 from pipelines.backfill.scripts.trace import NotInPlace, Trace
 from pipelines.operators.buffers import RestoreBuffers
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Attribute, Expression, Plan
 from pipelines.scripts.compiler.catalyst.lowering.scope import class_of
 from pipelines.scripts.compiler.catalyst.nodes import Fragment, Node
+from pipelines.tables.time_column import NO_TIME, SECOND_US, TIMESTAMP, TimeColumn, epoch_seconds
 
 _DAY_US = 86_400 * SECOND_US
 # How Spark's optimizer begins the name of a computed grouping column.

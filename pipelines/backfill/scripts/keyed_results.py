@@ -16,12 +16,12 @@ from pipelines.backfill.live import LiveQuery
 from pipelines.backfill.results import Counted, KeyedResults, Record
 from pipelines.backfill.scripts.boundaries import Boundaries
 from pipelines.backfill.scripts.keyed import Keyed
-from pipelines.backfill.scripts.slices import require_recomputable
-from pipelines.backfill.scripts.time_column import NEVER, TIMESTAMP, TimeColumn, earliest
 from pipelines.engine.program import ArrowSegment, Program
 from pipelines.operators.base import BatchTime
 from pipelines.operators.buffers import SaveBuffers
 from pipelines.scripts.compiler.catalyst import wire
+from pipelines.tables.slices import require_recomputable
+from pipelines.tables.time_column import NEVER, TIMESTAMP, TimeColumn, earliest
 from statestore.rocks.database import Database
 
 _FIRST_PASS = "first-pass"

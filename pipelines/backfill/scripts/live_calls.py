@@ -14,11 +14,11 @@ from pyspark.sql import DataFrame
 
 from pipelines.backfill.scripts.judgement import RUNS_ONCE, reads_batch_id, unsafe_source, unsafe_write
 from pipelines.backfill.scripts.write_targets import partition_expressions, target_of
-from pipelines.delivery.base import secret_values, without_secrets
-from pipelines.delivery.writes.base import Write
+from pipelines.config.masking import secret_values, without_secrets
 from pipelines.metastore.function_calls import Calls
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.tables.writes.base import Write
 
 log = structlog.get_logger()
 _STORED_HASHES_MAX = 20

@@ -19,6 +19,7 @@ from pipelines.backfill.live import Backfill, Offsets, Request, Topics
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.scripts.analysis import ScriptQuery
 from pipelines.backfill.topics import KafkaTopics
+from pipelines.checkpoint.position import read_checkpoint
 from pipelines.engine.clock import Progress
 from pipelines.engine.record_size import ANY, ResultLimit
 from pipelines.engine.task_context import AttemptContext
@@ -26,7 +27,7 @@ from pipelines.metastore.recomputes import RecomputeRow
 from pipelines.operators.columns import HEADERS, KEY, TIME, TOPIC, VALUE
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.stage import Stage
-from pipelines.scripts.compiler.offsets import committed_positions, read_checkpoint
+from pipelines.scripts.compiler.offsets import committed_positions
 from pipelines.spark.streams import Execution, QueryEnded
 from statestore.errors import Fenced, InvariantBroken, Unavailable
 from statestore.failpoints import reach
@@ -86,7 +87,7 @@ class _Output:
         self._producer.produce_many(rows[TOPIC][0].as_py(), rows.select([KEY, VALUE, TIME, HEADERS]))
         self._producer.flush()
         self._fence()
-        reach("reload.before-commit")
+        reach("sink-backfill.before-commit")
         self._producer.commit()
 
     def close(self) -> None:

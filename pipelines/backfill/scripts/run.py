@@ -26,25 +26,18 @@ from pipelines.backfill.live import Counts, LiveQuery, Request, Steps
 from pipelines.backfill.results import AppendedResults, Counted
 from pipelines.backfill.scratch import scratch_database
 from pipelines.backfill.scripts.analysis import Analysis, ScriptQuery, analysed
-from pipelines.backfill.scripts.appends import DELTA, JDBC, Append
 from pipelines.backfill.scripts.boundaries import Boundaries
-from pipelines.backfill.scripts.delta import DeltaSink
 from pipelines.backfill.scripts.downstream import Downstream
-from pipelines.backfill.scripts.files import FileSink
-from pipelines.backfill.scripts.jdbc import JdbcSink
 from pipelines.backfill.scripts.keyed import Keyed
 from pipelines.backfill.scripts.keyed_results import GroupResults, InRange, local_boundaries
 from pipelines.backfill.scripts.recompute import FailingRows, Recomputation
 from pipelines.backfill.scripts.removed_results import RemovedResults
-from pipelines.backfill.scripts.slices import Sink, Slice
 from pipelines.backfill.scripts.source_times import SourceTimes
 from pipelines.backfill.scripts.spool import Spool
 from pipelines.backfill.scripts.state import OpenState
 from pipelines.backfill.scripts.surroundings import Surroundings
 from pipelines.backfill.scripts.through_function import FunctionBackfill
-from pipelines.backfill.scripts.time_column import NEVER, TimeColumn, quoted
 from pipelines.config.names import dead_letter_topic
-from pipelines.delivery.hadoop import describe_table
 from pipelines.delivery.local_paths import require_shared
 from pipelines.engine.program import Program
 from pipelines.plan.backfills import FUNCTION
@@ -52,6 +45,11 @@ from pipelines.plan.destinations import TOPIC, Destination, parse_destination
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.spark.frames import cloned
+from pipelines.tables.base import TableSpec
+from pipelines.tables.open import clear_session_transaction, open_table
+from pipelines.tables.owner import Owner
+from pipelines.tables.slices import Replaceable, Slice
+from pipelines.tables.time_column import NEVER, TimeColumn, quoted
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 from statestore.server.staging import EMIT_VALUE
@@ -198,7 +196,7 @@ class _Backfill:
             spool.require_times()
         self._report(scratch, spool.earliest_s)
         removed, dry_run = RemovedResults.of(self._query, self._found), self._request.dry_run
-        if destination is not None and isinstance(sink, DeltaSink | FileSink):
+        if destination is not None and not isinstance(sink, AppendedResults):
             removed = removed.in_destination(sink.created_ms())
         slices = partial(self._slices, spool, scratch, session, removed, is_live=destination is None)
         needs_appends = self._downstream.needs_appends or removed.may_be_from(self._seconds.start)
@@ -228,7 +226,7 @@ class _Backfill:
         scratch: Recomputation,
         session: SparkSession,
         removed: RemovedResults,
-        sink: Sink,
+        sink: Replaceable,
         *,
         is_live: bool,
         dry_run: bool,
@@ -258,35 +256,20 @@ class _Backfill:
             self._downstream.check_comparison(counts["removed"])
         return counts
 
-    def _sink(self, session: SparkSession, destination: Destination | None) -> Sink:
+    def _sink(self, session: SparkSession, destination: Destination | None) -> Replaceable:
+        settings, around = self._query.settings, self._around
+        spec = self._found.append if destination is None else TableSpec(destination.kind, {"path": destination.name})
+        assert spec is not None
+        table = open_table(session, spec)
+        require_shared(session, table.path, settings)
         if destination is not None:
-            require_shared(session, destination.name, self._query.settings)
-        if destination is not None and destination.kind == DELTA:
-            if "DeltaSparkSessionExtension" not in (session.conf.get("spark.sql.extensions", "") or ""):
-                raise InvalidInput("the script's Spark session has no Delta", hint="use parquet:PATH")
-            return DeltaSink(session, destination.name, self._owner, (), {"mergeSchema": "true"})
-        if destination is not None:
-            files = FileSink(session, destination.name, Append(destination.kind, {}), keeps_ids=False)
-            files.claim(self._owner, dry_run=self._request.dry_run)
-            return files
-        append, identities = self._found.append, self._around.identities
-        assert append is not None
-        if append.format == JDBC:
-            return JdbcSink(session, append, self._owner, identities[0], self._around.appenders())
-        path = append.option("path") if append.table is None else describe_table(session, append.table).get("Location")
-        if not path:
-            raise InvalidInput("the query's table does not exist", hint="wait for its first batch")
-        require_shared(session, path, self._query.settings)
-        if append.format == DELTA:
-            own = filter(None, [append.option("txnappid")])
-            return DeltaSink(
-                session, path, self._owner, [*identities, *own], append.options, self._around.earlier_owners
-            )
-        compiled = self._query.planned.compiled
-        keeps_ids = compiled is None or keeps_checkpoint(compiled)
-        snapshots = self._query.settings.snapshot_config()
-        return FileSink(
-            session, path, append, keeps_ids=keeps_ids, retention_s=snapshots.retention_s if snapshots else 0
+            return table.as_destination(Owner(self._owner), dry_run=self._request.dry_run)
+        compiled, snapshots = self._query.planned.compiled, settings.snapshot_config()
+        return table.replaceable(
+            Owner(self._owner, around.identities, around.earlier_owners),
+            keeps_ids=compiled is None or keeps_checkpoint(compiled),
+            retention_s=snapshots.retention_s if snapshots else 0,
+            appenders=around.appenders,
         )
 
     def _topic(self, topic: str, position: int) -> AppendedResults:
@@ -313,6 +296,5 @@ def _comparing_session(session: SparkSession) -> SparkSession:
     for name, value in _SESSION.items():
         copy.conf.set(name, value)
     copy.conf.set("spark.sql.shuffle.partitions", str(2 * session.sparkContext.defaultParallelism))
-    for name in ("txnAppId", "txnVersion"):
-        copy.conf.unset(f"spark.databricks.delta.write.{name}")
+    clear_session_transaction(copy)
     return copy

@@ -16,22 +16,14 @@ from pyspark.sql import DataFrame
 from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.scripts.analysis import ScriptQuery, analysed, with_backfill
-from pipelines.backfill.scripts.appenders import appenders_of
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.backfill.scripts.first_time import first_times_s
 from pipelines.backfill.scripts.live_calls import LiveCalls
 from pipelines.backfill.scripts.on_spark import SparkBackfills
 from pipelines.backfill.scripts.run import script_backfill
 from pipelines.backfill.scripts.surroundings import Surroundings
-from pipelines.backfill.scripts.time_column import DAY_S
+from pipelines.checkpoint.files import query_ids
 from pipelines.config.settings import Settings
-from pipelines.delivery.file_log import sink_target
-from pipelines.delivery.guarantees import is_file_format
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.lake.checkpoint import query_ids
-from pipelines.delivery.removed_files import RemovedFiles
-from pipelines.delivery.sink_log import SinkLog
-from pipelines.delivery.stage import identity_of
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.data_starts import DataStarts, record_start
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
@@ -46,10 +38,16 @@ from pipelines.plan.backfills import backfill_plans
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import BACKFILL_FIELDS, Script
+from pipelines.scripts.deployment.lineage import database_writers
+from pipelines.scripts.deployment.old_records import written_refs
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.background import run_in_background
+from pipelines.spark.hadoop import Folder
 from pipelines.spark.script_session import job_session
 from pipelines.spark.streams import Execution
+from pipelines.tables.open import open_sink
+from pipelines.tables.owner import identity_of
+from pipelines.tables.time_column import DAY_S
 from statestore.errors import Fenced
 
 log = structlog.get_logger()
@@ -99,12 +97,7 @@ class ScriptBackfills:
 
     def finish_exchange(self, frame: DataFrame, planned: PlannedQuery) -> None:
         """Before a query starts: finish what a killed backfill has left in the log of its file sink."""
-        session = frame.sparkSession
-        kind, path = sink_target(session, planned.writer)
-        if path is not None and is_file_format(kind):
-            folder = Folder(session, path, planned.writer.options)
-            SinkLog(session, folder).finish()
-            RemovedFiles(folder).collect(self._settings.snapshot_retention_s)
+        open_sink(frame.sparkSession, planned.writer).tidy(self._settings.snapshot_retention_s)
 
     def requests(self, query: str) -> BackfillRequests:
         """The requests of a query."""
@@ -198,7 +191,7 @@ class ScriptBackfills:
             fence,
             self._secrets.masked,
             self._record_start,
-            lambda: list(appenders_of(self._registry.pipelines())),
+            lambda: list(database_writers(self._registry.pipelines())),
             self._owners_of(identities),
             partial(rows.sending, request.id),
             rows.unfinished_from(query.pipeline, query.name, since=self._row.deployed_at),
@@ -208,7 +201,7 @@ class ScriptBackfills:
         if (seen := self._calls.get(query.name)) is not None:
             planned = replace(planned, record=replace(planned.record, calls=seen.calls.to_json()))
             on_unsafe = partial(self._note_unsafe, query.name, request, around.unfinished_ms)
-            writes = self._history(query.name).known_writes()["writes"]
+            writes = written_refs(self._history(query.name).known_writes())
             around = replace(around, earlier_calls=seen.earlier, on_unsafe=on_unsafe, known_writes=writes)
         return script_backfill(replace(query, script=script, planned=planned), around, request, live)
 

@@ -11,7 +11,6 @@ from pyspark.sql import SparkSession
 from pipelines.backfill.first_offsets import FirstOffsets
 from pipelines.backfill.live import LiveQuery, Offsets
 from pipelines.backfill.scripts.lineage import evaluated, or_null
-from pipelines.backfill.scripts.time_column import HOUR_S, NEVER, NO_TIME, TimeColumn
 from pipelines.backfill.scripts.trace import Trace
 from pipelines.engine.batch_input import uncounted
 from pipelines.engine.program import ReadContext
@@ -22,6 +21,7 @@ from pipelines.operators.row_codec import flat
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Expression
 from pipelines.scripts.compiler.kafka_columns import SourceColumns
+from pipelines.tables.time_column import HOUR_S, NEVER, NO_TIME, TimeColumn
 from statestore.log.batch_log import slot_of, split_slot
 
 # For a sink that rounds a time up into the range.

@@ -15,11 +15,11 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from pipelines.backfill.scripts.time_column import HOUR_S, NEVER, TimeColumn, earliest
 from pipelines.formats.internal import encode_rows
 from pipelines.operators.canonical import encode_keys
 from pipelines.spark.arrow_frames import arrow_schema, frame_of
 from pipelines.spark.frames import drop_checkpoint
+from pipelines.tables.time_column import HOUR_S, NEVER, TimeColumn, earliest
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 

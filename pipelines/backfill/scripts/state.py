@@ -18,7 +18,6 @@ from pipelines.backfill.scratch import ScratchTask
 from pipelines.backfill.scripts.keyed import Keyed
 from pipelines.backfill.scripts.lineage import evaluated
 from pipelines.backfill.scripts.recompute import Recomputation
-from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.backfill.scripts.trace import TimedState
 from pipelines.engine.task_context import AttemptContext
 from pipelines.operators.buffers import RestoreBuffers
@@ -33,6 +32,7 @@ from pipelines.operators.joins.watermarked import FindTimelyPairs
 from pipelines.operators.keys import joined, number_at, sortable
 from pipelines.operators.stores import entries_of
 from pipelines.scripts.compiler.catalyst import wire
+from pipelines.tables.time_column import TimeColumn
 from statestore.layouts import timestamped
 from statestore.layouts.named import prefix_end, store_prefix
 from statestore.server.staging import EMIT_TOMBSTONE

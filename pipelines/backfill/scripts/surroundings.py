@@ -6,9 +6,10 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from pipelines.backfill.scripts.appenders import Appender
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan.refs import SinkRef
+from pipelines.tables.appenders import Appender
 
 
 @dataclass(frozen=True)
@@ -29,7 +30,7 @@ class Surroundings:
     earlier_calls: what the calls of the query's function have shown in earlier revisions.
     on_unsafe: gets the reason for which a call of the function was refused half-way.
     pipelines: lists all deployed pipelines.
-    known_writes: the `writes` of the last revision whose function made any.
+    known_writes: the targets of the last revision whose function wrote any.
     """
 
     time_columns: Sequence[str]
@@ -47,4 +48,4 @@ class Surroundings:
     pipelines: Callable[[], Sequence[PipelineDefinition]] = tuple
     earlier_calls: Sequence[Calls] = ()
     on_unsafe: Callable[[str], None] = lambda _reason: None
-    known_writes: Sequence[Sequence[str]] = ()
+    known_writes: Sequence[SinkRef] = ()

@@ -25,9 +25,9 @@ from pipelines.backfill.scripts.source_times import SourceTimes, starts_at
 from pipelines.backfill.scripts.spool import GroupSpool
 from pipelines.backfill.scripts.state import OpenState
 from pipelines.backfill.scripts.surroundings import Surroundings
-from pipelines.backfill.scripts.time_column import NEVER
 from pipelines.config.names import dead_letter_topic
 from pipelines.scripts.compiler.query import CompiledQuery
+from pipelines.tables.time_column import NEVER
 from statestore.errors import InvalidInput
 from statestore.rocks.database import Database
 

@@ -10,13 +10,13 @@ from pyspark.sql.types import StructType
 
 from pipelines.backfill.scripts import lineage
 from pipelines.backfill.scripts.keyed import time_column_of
-from pipelines.backfill.scripts.time_column import TEMPORAL, TimeColumn
 from pipelines.backfill.scripts.trace import NotInPlace, Trace
 from pipelines.engine.program import ArrowSegment
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Expression
 from pipelines.scripts.compiler.kafka_columns import SinkColumns
 from pipelines.scripts.compiler.query import CompiledQuery
+from pipelines.tables.time_column import TEMPORAL, TimeColumn
 from statestore.errors import InvalidInput
 
 _TIME_MARKS = {"spark.timeWindow", "spark.sessionWindow", "spark.watermarkDelayMs"}

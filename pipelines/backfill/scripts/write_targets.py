@@ -10,11 +10,11 @@ import threading
 from collections.abc import Callable, Hashable
 
 from pipelines.backfill.scripts.lineage import identities, references
-from pipelines.backfill.scripts.time_column import quoted
-from pipelines.delivery.base import secret_values
-from pipelines.delivery.write_terms import APPENDING
-from pipelines.delivery.writes.base import Write
+from pipelines.config.masking import secret_values
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.tables.formats import APPENDING
+from pipelines.tables.time_column import quoted
+from pipelines.tables.writes.base import Write
 
 
 class Withheld(BaseException):

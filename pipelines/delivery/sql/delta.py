@@ -9,9 +9,9 @@ from contextlib import closing
 import pyarrow as pa
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 
-from pipelines.delivery.ledger import holds_batch
 from pipelines.delivery.sql.target import DELETED, Changes, Rejected, Target, schema_problems, stored_type
 from pipelines.plan.sink import SinkColumn
+from pipelines.tables.ledger import holds_batch
 from statestore.config import ObjectsConfig
 from statestore.failpoints import reach
 from statestore.objects.open import open_objects

@@ -19,7 +19,6 @@ from psycopg2.extensions import parse_dsn
 from pyarrow import csv
 
 from pipelines.config.postgres import DROP_SILENT_CLIENT, END_IDLE_TRANSACTION, PRIMARY_ONLY
-from pipelines.delivery.ledger import COLUMNS, Ledger, WriteKey
 from pipelines.delivery.sql.postgres_schema import column_type, fit, quoted
 from pipelines.delivery.sql.target import (
     DELETED,
@@ -33,6 +32,7 @@ from pipelines.delivery.sql.target import (
 )
 from pipelines.formats.json.writer import json_texts
 from pipelines.plan.sink import SinkColumn
+from pipelines.tables.ledger import COLUMNS, Ledger, WriteKey
 from statestore.failpoints import reach
 
 # A server that vanishes without closing the connection is noticed within a minute.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pipelines.delivery.ledger import Statements
 from pipelines.plan.sink import SinkColumn
 from pipelines.plan.types import SqlType
+from pipelines.tables.ledger import Statements
 
 # The types that hold every value of ours. A new table gets the first.
 _TYPES = {

@@ -6,9 +6,8 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from pipelines.config.masking import error_text
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import error_text
-from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.sql.changes import read_changes
 from pipelines.delivery.sql.target import Changes, Rejected, Target
 from pipelines.delivery.stage import stage_identity
@@ -20,6 +19,7 @@ from pipelines.engine.sink_runner import RetryLater, SinkRunner
 from pipelines.engine.task_context import AttemptContext
 from pipelines.plan.sink import SinkPlan, columns_of, sink_plan
 from pipelines.plan.stage import Stage
+from pipelines.tables.ledger import WriteKey
 from statestore.errors import InvalidConfig, InvariantBroken
 from statestore.failpoints import reach
 

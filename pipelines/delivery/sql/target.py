@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.delivery.ledger import WriteKey
 from pipelines.formats.arrow_types import arrow_type
 from pipelines.plan.sink import SinkColumn
 from pipelines.plan.types import SqlType
+from pipelines.tables.ledger import WriteKey
 from statestore.errors import InvalidConfig
 
 # Columns of `Changes.rows` besides the sink's own, whose names are never in upper case.

@@ -16,8 +16,8 @@ from typing import Any
 
 from pyspark.sql import DataFrame, DataFrameWriter, DataFrameWriterV2, SparkSession
 
-from pipelines.delivery.writes.base import Write
 from pipelines.spark.frames import plain_writer
+from pipelines.tables.writes.base import Write
 
 Handler = Callable[[Write], None]
 FORMAT_CALLS = {"parquet", "orc", "json", "csv", "text", "xml"}

@@ -20,7 +20,7 @@ from pyspark import RDD, Broadcast
 from pyspark.sql import DataFrame
 from sqlalchemy import ClauseElement, Table
 
-from pipelines.delivery.writes.rows import MaterializedRows
+from pipelines.tables.writes.rows import MaterializedRows
 
 _SCALARS = (
     *(type(None), int, float, str, bytes, bytearray, range, Decimal, UUID, Enum, PurePath),

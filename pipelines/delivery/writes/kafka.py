@@ -20,11 +20,11 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from pipelines.config.urls import share_a_broker
-from pipelines.delivery.base import SinkFailed
-from pipelines.delivery.guarantees import EXACTLY_ONCE, Guarantee
-from pipelines.delivery.ledger import holds_batch
-from pipelines.delivery.writes.base import Call, Committed, FrameTarget, Refused, Write
 from pipelines.delivery.writes.kafka_witness import are_latest
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.ledger import holds_batch
+from pipelines.tables.write_terms import EXACTLY_ONCE, Guarantee
+from pipelines.tables.writes.base import Call, Committed, FrameTarget, Refused, Write
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError, Unavailable
 from statestore.failpoints import reach

@@ -6,10 +6,10 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.writes.base import Write
+from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.root_cause import record_of
+from pipelines.tables.writes.base import Write
 
 
 class WriteOutcomes:

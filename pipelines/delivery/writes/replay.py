@@ -7,14 +7,13 @@ unchanged. Each slot lets one append be skipped.
 
 from __future__ import annotations
 
-import hashlib
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import structlog
 
-from pipelines.delivery.writes.base import Call, Committed, Refused, Target
+from pipelines.tables.writes.base import Call, Committed, Refused, Target, slot_id
 
 log = structlog.get_logger()
 _CHANGED = "an earlier attempt wrote these rows, but the target does not show them unchanged"
@@ -40,12 +39,7 @@ class _Destination:
 
     @property
     def write_id(self) -> str:
-        return write_id(self.kind, self.name, self.slot)
-
-
-def write_id(kind: str, name: str, slot: int) -> str:
-    """The id under which a destination records a function's first, second or later append to it."""
-    return hashlib.sha256(f"{kind}\n{name}\n{slot}".encode()).hexdigest()[:16]
+        return slot_id(self.kind, self.name, self.slot)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import Connection, Integer, event, inspect
 from sqlalchemy.exc import NoSuchTableError
 
-from pipelines.delivery.writes.jdbc_witness import TRANSACTION_ID
+from pipelines.tables.ledger import TRANSACTION_ID
 
 _PART = r"""(?:"[^"]+"|`[^`]+`|\[[^\]]+\]|[\w$]+)"""
 _INSERT = re.compile(

@@ -11,9 +11,10 @@ import time
 import structlog
 from pyspark.sql import SparkSession
 
-from pipelines.delivery.hadoop import OWN_FOLDER, Folder
+from pipelines.checkpoint.files import CheckpointFiles
 from pipelines.script_runtime.arrow_batches.workers import ArrowWorkerFailed
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.hadoop import OWN_FOLDER
 
 log = structlog.get_logger()
 MARKER = f"{OWN_FOLDER}/arrow-failed"
@@ -42,14 +43,14 @@ class Failures:
     """
 
     def __init__(self, session: SparkSession, location: str) -> None:
-        self._folder = Folder(session, location)
-        self._planned = set(self._folder.names("offsets"))
+        self._folder = CheckpointFiles(session, location)
+        self._planned = set(self._folder.planned_batches())
         marker = self._folder.size_and_time(MARKER)
         self.is_recent = marker is not None and time.time() - marker[1] / 1000 < _MARKER_AGE_S_MAX
 
     def is_replay(self, batch_id: int) -> bool:
         """Whether an earlier run has attempted this batch."""
-        return str(batch_id) in self._planned
+        return batch_id in self._planned
 
     def record(self) -> None:
         """Record that our workers have failed the query."""

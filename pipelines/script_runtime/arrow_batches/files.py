@@ -17,21 +17,12 @@ import tempfile
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
 from pyspark.sql import SparkSession
 from pyspark.sql.types import StructType
 
-from pipelines.delivery.base import Delivery
-from pipelines.delivery.file_log import FileLog
-from pipelines.delivery.hadoop import OWN_FOLDER, Folder
-from pipelines.delivery.lake.logs import Commit, DeltaAppends
-from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetFiles
-from pipelines.delivery.lake.support import DELTA
-from pipelines.delivery.lake.uploads import uploader_of
-from pipelines.delivery.writer import Writer
 from pipelines.operators.base import BatchTime
 from pipelines.script_runtime.arrow_batches.source import BatchSource
 from pipelines.script_runtime.arrow_batches.workers import WRITTEN, FileWriter, Written
@@ -39,6 +30,12 @@ from pipelines.scripts.compiler.catalyst import wire
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import Translation
 from pipelines.scripts.compiler.catalyst.segments import applied
 from pipelines.spark.arrow_frames import arrow_schema, batches_of, frame_of
+from pipelines.spark.hadoop import OWN_FOLDER, Folder
+from pipelines.tables.arrow.parquet import DataFile, NeedsSparkWriter, ParquetFiles
+from pipelines.tables.arrow.uploads import uploader_of
+from pipelines.tables.batch import Delivery
+from pipelines.tables.open import open_sink
+from pipelines.tables.writer import Writer
 from statestore.failpoints import reach
 
 # For all tasks together. The driver holds these records.
@@ -60,11 +57,11 @@ class BatchFiles:
         self._upload_manifest = uploader_of(session, self._folder.url(self._manifests))
         self._files = ParquetFiles.of_sink(session, schema, writer)
         self._typed = wire.Typed(arrow_schema(schema))
-        self._log = DeltaAppends(session, schema, writer) if writer.format.lower() == DELTA else FileLog(session, path)
+        self._log = open_sink(session, writer).arrow_commits(schema, writer, None)
 
     def write(self, batch_id: int, source: BatchSource, whole: Translation, time: BatchTime) -> int | None:
         """Write and commit the batch, and return its number of records; None if the log holds it already."""
-        if (commit := self._begin(batch_id)) is None:
+        if (commit := self._log.begin(Delivery(self._query_id, batch_id, ()))) is None:
             return None
         attempt = uuid.uuid4().hex[:12]
         room = _UNDECIDED_BYTES_MAX // len(source.ranges)
@@ -95,11 +92,6 @@ class BatchFiles:
                         self._folder.delete(name)
         self._folder.delete(self._manifests)
 
-    def _begin(self, batch_id: int) -> Commit | None:
-        if isinstance(self._log, DeltaAppends):
-            return self._log.begin(Delivery(self._query_id, batch_id, ()))
-        return partial(self._log.add, batch_id) if batch_id > self._log.last() else None
-
     def _complete(
         self, tasks: Sequence[Written], writer: FileWriter, whole: Translation, files: list[DataFile]
     ) -> None:
@@ -116,7 +108,7 @@ class BatchFiles:
                 lambda rows: wire.sent(whole.over(rows, writer.time.processing_ms), whole.steps.schema.names),
             )
             writer.write(batches_of(results), files)
-        if not files and not self._is_partitioned and isinstance(self._log, FileLog):
+        if not files and not self._is_partitioned and self._log.needs_empty_file:
             with tempfile.TemporaryDirectory() as work:
                 files.append(self._files.write_empty(Path(work)))
                 self._upload(files[0])

@@ -11,11 +11,8 @@ import structlog
 from pyspark.errors import PythonException
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.lake.parquet import NeedsSparkWriter
-from pipelines.delivery.lake.support import DELTA
-from pipelines.delivery.writer import Writer
 from pipelines.engine.data_errors import cause_of
 from pipelines.engine.variants import FALLBACK_BATCHES
 from pipelines.operators.base import BatchTime
@@ -39,6 +36,9 @@ from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.frames import rebound
 from pipelines.spark.java import trigger_interval_s
 from pipelines.spark.streams import active_query
+from pipelines.tables.arrow.parquet import NeedsSparkWriter
+from pipelines.tables.formats import format_named
+from pipelines.tables.writer import Writer
 
 log = structlog.get_logger()
 
@@ -99,7 +99,7 @@ class ArrowBatches:
         self._fallback_batches = FALLBACK_BATCHES
         # A query that waits for its trigger would gain too little for the workers' memory.
         self._takes_small_batches = (
-            writer.format.lower() == DELTA
+            format_named(writer.format).has_costly_sink
             and not is_cluster(settings)
             and not trigger_interval_s(frame.sparkSession, writer.trigger)
         )

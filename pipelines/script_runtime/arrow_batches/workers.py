@@ -15,13 +15,13 @@ import pyarrow as pa
 import structlog
 from pyspark import SparkFiles, TaskContext
 
-from pipelines.delivery.lake.parquet import DataFile, NeedsSparkWriter, ParquetFiles
-from pipelines.delivery.lake.uploads import Upload
 from pipelines.engine.program import ReadContext
 from pipelines.operators.base import BatchTime, Undecided
 from pipelines.operators.lowered import POSITION, RowSteps
 from pipelines.scripts.compiler.catalyst.wire import Typed
 from pipelines.scripts.compiler.kafka_columns import SourceColumns
+from pipelines.tables.arrow.parquet import DataFile, NeedsSparkWriter, ParquetFiles
+from pipelines.tables.arrow.uploads import Upload
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError
 from statestore.failpoints import reach

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from pipelines.delivery.base import without_secrets
+from pipelines.config.masking import without_secrets
 from pipelines.script_runtime.hosting.stored_files import ReplacedFunction
 from pipelines.scripts.deployment.libraries import calling_user_frame
 from pipelines.scripts.deployment.notices import Notice

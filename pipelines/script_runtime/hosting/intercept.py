@@ -21,13 +21,13 @@ from pyspark.sql.streaming import DataStreamReader, DataStreamWriter, StreamingQ
 from pyspark.sql.streaming.listener import StreamingQueryListener
 from pyspark.sql.utils import to_str
 
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.failures import log_errors_once
 from pipelines.script_runtime.hosting.stop_handler import StopHandler
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.kafka_options import ISOLATION
 from pipelines.spark.streams import query_manager
+from pipelines.tables.writer import Writer
 
 # Gets the frame, what the script said, and Spark's own writer with all of that applied except a `foreachBatch` function.
 Start = Callable[[DataFrame, Writer, DataStreamWriter], StreamingQuery]

@@ -6,6 +6,7 @@ import os
 
 from pyspark.sql import SparkSession
 
+from pipelines.checkpoint.entries import OFFSETS
 from pipelines.config.settings import Settings
 from pipelines.delivery.local_paths import unshared_path
 from pipelines.script_runtime.hosting.deletions import Deletions, is_within
@@ -14,6 +15,7 @@ from pipelines.scripts.compiler.planner import PlannedQuery, is_recoverable, own
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.spark.file_calls import comparable
+from pipelines.tables.formats import LOG_FOLDERS, format_named
 from statestore.errors import InvalidInput
 
 _AFRESH = "the script keeps no checkpoint, so these queries start afresh at every restart, and may lose or repeat rows"
@@ -31,8 +33,8 @@ def require_restartable(session: SparkSession, planned: PlannedQuery, deletions:
     name, writer = planned.record.name, planned.writer
     checkpoint, output = _checkpoint_and_output(session, planned)
     is_temporary = is_within(checkpoint, *deletions.temporary)
-    deletes_checkpoint = "" if is_temporary else _place_of_deletion(deletions.attempted, checkpoint, "offsets")
-    deletes_output = _place_of_deletion(deletions.attempted, output, "_spark_metadata", "_delta_log")
+    deletes_checkpoint = "" if is_temporary else _place_of_deletion(deletions.attempted, checkpoint, OFFSETS)
+    deletes_output = _place_of_deletion(deletions.attempted, output, *LOG_FOLDERS)
 
     starts_afresh = discards_checkpoint(session, planned, deletions)
     if deletes_output and not starts_afresh:
@@ -42,7 +44,7 @@ def require_restartable(session: SparkSession, planned: PlannedQuery, deletions:
     if not starts_afresh or not is_recoverable(writer):
         return []
     # Such a sink's own log would make it skip the new batches.
-    is_file_sink = output and writer.table is None and writer.format.lower() not in ("delta", "iceberg")
+    is_file_sink = output and writer.table is None and not format_named(writer.format).is_table
     if is_file_sink and not deletes_output and not is_within(output, *deletions.temporary):
         what = "keeps the query's files but not its checkpoint, so the query could not restart"
         raise _rejected(what, name, deletes_checkpoint or "a temporary folder")
@@ -54,7 +56,7 @@ def discards_checkpoint(session: SparkSession, planned: PlannedQuery, deletions:
     if planned.compiled is not None or not (deletions.attempted or deletions.temporary):
         return False
     checkpoint = _checkpoint(session, planned)
-    is_deleted = bool(_place_of_deletion(deletions.attempted, checkpoint, "offsets"))
+    is_deleted = bool(_place_of_deletion(deletions.attempted, checkpoint, OFFSETS))
     return is_deleted or is_within(checkpoint, *deletions.temporary)
 
 

@@ -16,17 +16,18 @@ from typing import Any
 from pyspark.sql import SparkSession
 
 from pipelines.delivery.writes import capture
-from pipelines.delivery.writes.base import Write
 from pipelines.script_runtime.hosting.deletions import Deletions, is_within, place_of
-from pipelines.script_runtime.hosting.targets import Target, declare, jdbc_target, target_of
+from pipelines.script_runtime.hosting.targets import Target, database_target, declare, target_of
 from pipelines.script_runtime.queries import redirects
 from pipelines.scripts.deployment.libraries import OUR_PACKAGES, is_installed, top_package
 from pipelines.spark import file_calls
-from pipelines.spark.changes import Change, Effect
-from pipelines.spark.table_calls import METHODS, table_call
+from pipelines.tables.calls.changes import Change, Effect
+from pipelines.tables.calls.methods import METHODS, PYTHON_PACKAGES, table_call
+from pipelines.tables.formats import format_named, names_table
+from pipelines.tables.writes.base import Write
 
 # These are on the stack between a call and its check.
-_SPARK_PACKAGES = ("pyspark", "py4j", "delta")
+_SPARK_PACKAGES = ("pyspark", "py4j", *PYTHON_PACKAGES)
 _PROXIES = (__name__, capture.__name__, redirects.__name__, file_calls.__name__)
 _NEVER_OVERWRITTEN = ("noop", "console", "kafka")
 
@@ -53,7 +54,7 @@ class _SparkGuard:
             return False
         session = write.frame.sparkSession
         change = _change_of(write)
-        target = jdbc_target(write) if write.format == "jdbc" and write.table is None else target_of(session, change)
+        target = database_target(write) or target_of(session, change)
         return self._skips(session, [(change, target)], place)
 
     def substitute(self, member: Any, arguments: tuple[Any, ...]) -> Callable[[], Any] | None:
@@ -101,7 +102,9 @@ class _SparkGuard:
 
 def _destroys(change: Change, target: Target) -> bool:
     # In any mode, Spark's file formats empty the folder of a table that they create with rows.
-    clears_folder = change.effect is Effect.SAVE and bool(target.undeclared_url) and change.format != "delta"
+    clears_folder = (
+        change.effect is Effect.SAVE and bool(target.undeclared_url) and not format_named(change.format).has_versions
+    )
     return change.effect.destroys or clears_folder
 
 
@@ -112,7 +115,7 @@ def _change_of(write: Write) -> Change:
         effect = Effect.ADD if write.is_insert else Effect.SAVE
     path = write.option("path") or write.table_location
     change = Change(effect, table=write.table or "", path=path, format=write.format, options=write.options)
-    if write.table is None and write.format == "iceberg" and "/" not in path:
+    if write.table is None and names_table(write.format, path):
         return replace(change, table=path, path="")
     return change
 

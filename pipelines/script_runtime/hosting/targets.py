@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from pyspark.sql import SparkSession
 
-from pipelines.delivery.hadoop import Folder, catalog_of
-from pipelines.delivery.local_paths import written_location
-from pipelines.delivery.writes.base import Write
-from pipelines.delivery.writes.jdbc_connection import Connection
-from pipelines.spark.changes import Change, Effect, quoted_name
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.file_calls import comparable
-from pipelines.spark.table_calls import current_namespace, is_temporary_view, name_parts
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.calls.changes import Change, Effect, quoted_name
+from pipelines.tables.calls.methods import current_namespace, is_temporary_view, name_parts
+from pipelines.tables.catalog import catalog_of, written_location
+from pipelines.tables.formats import format_named
+from pipelines.tables.open import database_has_table
+from pipelines.tables.writes.base import Write
 
 _SESSION_CATALOG = "spark_catalog"
 
@@ -46,11 +47,11 @@ def target_of(session: SparkSession, change: Change) -> Target:
     return Target(change.database or change.table or change.path or unknown)
 
 
-def jdbc_target(write: Write) -> Target:
-    """The table of a JDBC write. Raises Spark's error if the database cannot be reached, as the write would."""
-    _, _, label = write.destination({})
-    with closing(Connection(write)) as connection:
-        return Target(label, connection.has_table(), (f"{write.option('url')} {write.option('dbtable')}",))
+def database_target(write: Write) -> Target | None:
+    """The table of a write to a database; None for any other. Raises Spark's error in an outage, as the write would."""
+    if (exists := database_has_table(write)) is None:
+        return None
+    return Target(write.destination({})[2], exists, (f"{write.option('url')} {write.option('dbtable')}",))
 
 
 def declare(session: SparkSession, change: Change, target: Target) -> None:
@@ -58,8 +59,9 @@ def declare(session: SparkSession, change: Change, target: Target) -> None:
     # The files may have another format. That matters only to a script that reads the table, which then fails.
     with suppress(*SPARK_ERRORS):
         options = {name: value for name, value in change.options.items() if name.lower() != "path"}
-        if change.format == "delta":
-            session.catalog.createTable(change.table, target.undeclared_url, "delta")
+        if format_named(change.format).has_versions:
+            # Its log has its schema and partitions.
+            session.catalog.createTable(change.table, target.undeclared_url, change.format)
             return
         session.catalog.createTable(change.table, target.undeclared_url, change.format or None, None, None, **options)
         if any(column.isPartition for column in session.catalog.listColumns(change.table)):

@@ -13,10 +13,8 @@ import psutil
 import structlog
 from pyspark.sql import SparkSession
 
+from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.hadoop import OWN_FOLDER, Folder
-from pipelines.delivery.stage import identity_of
 from pipelines.host.processes import started_of
 from pipelines.host.volumes import temporary_root
 from pipelines.metastore.deploy import DeployedStage, log_of
@@ -25,6 +23,8 @@ from pipelines.scripts.compiler.offsets import named_start
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.variables import script_folder
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.hadoop import OWN_FOLDER, Folder
+from pipelines.tables.owner import identity_of
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()

@@ -9,16 +9,16 @@ from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.base import Sink
-from pipelines.delivery.lake.checkpoint import CheckpointedSink
-from pipelines.delivery.restore.marks import mark_sink
+from pipelines.delivery.checkpointed_sink import CheckpointedSink
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import sink_identity
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.plan.stage import FIRST_TRIGGER, is_appended
 from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.task_counts import definition_of
+from pipelines.tables.marks import mark_sink
+from pipelines.tables.writer import Writer
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import Planned
 

@@ -10,12 +10,12 @@ import re
 import structlog
 from pyspark.sql import SparkSession
 
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.hadoop import Folder
+from pipelines.checkpoint.export import has_spark_continued
+from pipelines.config.masking import without_secrets
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import STATE, Script
-from pipelines.scripts.spark_state.new_checkpoint import has_spark_continued
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.spark.hadoop import Folder
 from statestore.errors import InvalidInput, Unavailable
 
 log = structlog.get_logger()

@@ -6,7 +6,6 @@ function. So the count of a Kafka source is capped at the batch's offsets. Those
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -14,8 +13,8 @@ import structlog
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from pipelines.delivery.hadoop import Folder
-from pipelines.scripts.compiler.offsets import SourceOffsets
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.position import SourceOffsets
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.streams import Execution
 
@@ -43,8 +42,7 @@ def input_records(progress: Mapping[str, Any], initial: InitialOffsets) -> int:
 def initial_offsets(session: SparkSession, query: StreamingQuery, position: int) -> SourceOffsets:
     """Where a Kafka source began, which the first batch's report does not say. Empty if that is unknown."""
     try:
-        stored = Folder(session, Execution(query).checkpoint).read(f"sources/{position}/0")
-        return json.loads(stored.splitlines()[-1]) if stored else {}
+        return CheckpointFiles(session, Execution(query).checkpoint).starting_offsets(position)
     except (*SPARK_ERRORS, ValueError):
         log.warning("cannot read the query's starting offsets; its first batch may report too many records")
         return {}

@@ -6,7 +6,6 @@ Spark reports a lag only when a trigger ends. This one is measured against the s
 from __future__ import annotations
 
 import json
-import re
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -19,7 +18,6 @@ import structlog
 from pyspark.sql import SparkSession
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.hadoop import Folder
 from pipelines.driver.metrics import GATHER_EVERY_S
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.positions import Position, read_positions, record_position
@@ -27,11 +25,12 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.reads.backlog import BacklogReader, with_report
 from pipelines.script_runtime.queries.live import LiveQuery
 from pipelines.scripts.deployment.definition import QueryRecord, SourceKind
+from pipelines.tables.sources import unread_since
 from statestore.errors import text_of
 
 log = structlog.get_logger()
 _RECORD_EVERY_S = 2.0
-_DELTA = re.compile(r"DeltaSource\[(.+)\]")
+
 _Json = Mapping[str, Any]
 
 
@@ -164,11 +163,9 @@ def _read_until(query: LiveQuery, session: SparkSession, progress: _Json, before
         return before.read_until
     if any(kind == SourceKind.LIMITED_TABLE for kind, _ in query.record.sources):
         return None
+    # Delta limits every batch.
     for source in progress["sources"]:
-        # Delta limits every batch. Its offset names the first version that is not wholly read.
-        if (delta := _DELTA.fullmatch(source["description"])) and (end := source["endOffset"]):
-            if end["isStartingVersion"]:
-                return None
-            if commit := Folder(session, delta[1]).size_and_time(f"_delta_log/{end['reservoirVersion']:020}.json"):
-                times.append(commit[1] / 1000)
+        if (since := unread_since(session, source)) is None:
+            return None
+        times.append(since)
     return min(times)

@@ -16,13 +16,10 @@ from pyspark.sql.streaming import DataStreamWriter
 from pipelines.backfill.live import Backfill
 from pipelines.backfill.scripts.service import ScriptBackfills
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import SeenWrite, is_callback
-from pipelines.delivery.iceberg_log import IcebergTable
 from pipelines.delivery.local_paths import is_shared
 from pipelines.delivery.stage import DeliveryRunner
 from pipelines.delivery.stock_query import stream_writer
-from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.query import QueryDriver, take_over
@@ -47,10 +44,10 @@ from pipelines.script_runtime.queries.input_counts import initial_offsets
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
+    absolute_refs,
     default_checkpoint,
     default_checkpoints,
     require_shared_query,
-    sink_and_state,
 )
 from pipelines.script_runtime.queries.lost_checkpoints import LostCheckpoints
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
@@ -73,6 +70,9 @@ from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
 from pipelines.spark.task_log import hide_task_failures
 from pipelines.spark.tuning import with_state_partitions
+from pipelines.tables.checkpoints import require_no_skipping
+from pipelines.tables.open import open_sink
+from pipelines.tables.writer import Writer
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import QueryBuild
@@ -189,16 +189,15 @@ class Launcher:
         return record
 
     def _report_locations(self, frame: DataFrame, planned: PlannedQuery) -> None:
-        found = sink_and_state(frame.sparkSession, planned, self._row.name, self._settings)
-        in_use = tuple(map(self._secrets.masked, found))
-        self.writes.report_in_use(planned.record.name, in_use)
+        refs = absolute_refs(frame.sparkSession, planned, self._row.name, self._settings).masked(self._secrets.masked)
+        self.writes.report_in_use(planned.record.name, refs, planned.record.state)
         if planned.record.locations:
             self._expected.pop(planned.record.name, None)
         elif self._expected and not planned.writer.query_name and not self._has_waited:
             # With another sink and checkpoint, an unnamed query counts as new. It runs in place of the next deployed one.
             replaced = next(iter(self._expected))
             del self._expected[replaced]
-            self.writes.report_in_use(replaced, in_use)
+            self.writes.report_in_use(replaced, refs, planned.record.state)
 
     def finish_batch(self, session: SparkSession, planned: PlannedQuery, stages: int) -> None:
         """Finish the batch that a query left unfinished, by running only the query's first `stages` stages.
@@ -350,8 +349,7 @@ class Launcher:
             if warning is not None:
                 self.checkpoints.allow(warning)
             native.option("checkpointLocation", location)
-        if (iceberg := IcebergTable.of_sink(session, writer)) is not None:
-            iceberg.use_new_file_names()
+        open_sink(session, writer).before_stream()
         points = None
         if location is not None and not planned.record.rewind_obstacle:
             points = SparkPoints(self._row, frame, planned, location, self._settings, self._secrets.masked)
@@ -440,7 +438,8 @@ class Launcher:
         def on_write(seen: SeenWrite) -> None:
             if self.reports_writes:
                 self.writes.report(query, seen.to_json())
-                self.writes.report_output(query, self._secrets.masked(target_location(session, seen.kind, seen.target)))
+            if self.reports_writes and seen.ref is not None:
+                self.writes.report_output(query, self._secrets.masked(target_location(session, seen.ref)))
 
         return {
             "owner": f"{self._row.name}/{query}",

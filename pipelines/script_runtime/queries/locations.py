@@ -8,17 +8,20 @@ from dataclasses import replace
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.guarantees import describe_sink
-from pipelines.delivery.local_paths import REMEDY, require_shared, unshared_path, write_check, written_location
+from pipelines.delivery.guarantees import sink_ref
+from pipelines.delivery.local_paths import REMEDY, require_shared, unshared_path, write_check
 from pipelines.delivery.writes import capture
+from pipelines.plan.refs import CheckpointRef, QueryRefs
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.fresh_start import fresh_folder
 from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.compiler.planner import PlannedQuery, checkpoint_root, is_recoverable, own_checkpoint
-from pipelines.scripts.deployment.definition import DEFAULT_CHECKPOINT, QueryRecord
+from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.notices import Notice
 from pipelines.spark.cluster import is_cluster
+from pipelines.tables.catalog import written_location
+from pipelines.tables.formats import names_table
 
 
 def check_batch_writes(settings: Settings) -> None:
@@ -47,22 +50,22 @@ def unshared_notices(frame: DataFrame, planned: PlannedQuery, pipeline: str, set
                 )
 
 
-def sink_and_state(session: SparkSession, planned: PlannedQuery, pipeline: str, settings: Settings) -> tuple[str, str]:
-    """The `sink` and `state` of the query's record as they are in this process, with absolute paths."""
+def absolute_refs(session: SparkSession, planned: PlannedQuery, pipeline: str, settings: Settings) -> QueryRefs:
+    """The query's sink and checkpoint as they are in this process, with absolute paths."""
 
     def absolute(path: str, format_name: str) -> str:
-        if not path or path.startswith("/") or ":" in path or (format_name.lower() == "iceberg" and "/" not in path):
+        if not path or path.startswith("/") or ":" in path or names_table(format_name, path):
             return path
         return location_of(session, format_name, path, None).removeprefix("file://") or path
 
     writer = planned.writer
     path = absolute(writer.options.get("path", ""), writer.format)
-    sink = describe_sink(replace(writer, options={**writer.options, "path": path}))
+    sink = sink_ref(replace(writer, options={**writer.options, "path": path}))
     if planned.compiled is not None or not is_recoverable(writer):
-        return sink, planned.record.state
+        return QueryRefs(sink)
     if location := own_checkpoint(session, writer):
-        return sink, f"Spark checkpoint {absolute(location, 'parquet')}"
-    return sink, DEFAULT_CHECKPOINT + default_checkpoints(session, pipeline, settings)
+        return QueryRefs(sink, CheckpointRef(absolute(location, "parquet")))
+    return QueryRefs(sink, CheckpointRef(default_checkpoints(session, pipeline, settings), is_default=True))
 
 
 def default_checkpoints(session: SparkSession, pipeline: str, settings: Settings) -> str:

@@ -17,11 +17,9 @@ import structlog
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.admin.on_spark.points import SparkPosition, spark_point_store
+from pipelines.checkpoint.files import last_planned, query_ids
+from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.file_log import last_planned
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.lake.checkpoint import query_ids
 from pipelines.driver.reporter import ReportQueue
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.checkpoint_uses import DISPOSABLE, IN_USE, MISSED, RELEASED, CheckpointUse
@@ -32,14 +30,15 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.standing_warnings import LOST_CHECKPOINT, StandingWarning, StandingWarnings
 from pipelines.metastore.statement import report_checkpoint
 from pipelines.metastore.validate import deployed_body
-from pipelines.script_runtime.queries.locations import sink_and_state
+from pipelines.script_runtime.queries.locations import absolute_refs
 from pipelines.script_runtime.queries.new_start import harm_of_new_start
 from pipelines.script_runtime.queries.own_deletions import OwnDeletions
 from pipelines.scripts.compiler.planner import PlannedQuery
-from pipelines.scripts.deployment.definition import HARMLESS_SINKS, OWN_CHECKPOINT, SPARK, QueryRecord, Script
+from pipelines.scripts.deployment.definition import HARMLESS_SINKS, SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.background import run_in_background
 from pipelines.spark.errors import CALL_ERRORS
+from pipelines.spark.hadoop import Folder
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import reach
 from statestore.snapshots.points import RestorePoint
@@ -62,7 +61,8 @@ class LostCheckpoints:
         self._uses = dict(row.checkpoints)
         self._disposable = CheckpointUse(DISPOSABLE, code=script.code)
         self._records = {record.name: record for record in script.queries if record.engine == SPARK}
-        self.deletions = OwnDeletions(each.current[1].removeprefix(OWN_CHECKPOINT) for each in self._records.values())
+        checkpoints = (each.used.checkpoint for each in self._records.values())
+        self.deletions = OwnDeletions(each.path for each in checkpoints if each is not None and not each.is_default)
         # The URL of each started query's checkpoint, unless it is exempt.
         self._urls: dict[str, str] = {}
         self._is_disposable: dict[str, bool] = {}
@@ -81,13 +81,13 @@ class LostCheckpoints:
             log.info("the checkpoint is gone; a new start does no harm", query=name)
             return None
         use, shown = self._use(name), self._shown(folder)
-        rewind = self._rewind_command(planned.record)
+        rewind, verdict = self._rewind_command(planned.record), planned.record.verdict
         if use.state == RELEASED:
             text = f"Query {name} has started anew, because its checkpoint {shown} was deleted. Such a start {harm}."
-            can_undo = rewind and (verdict := planned.record.verdict) is not None and verdict.can_remove_rows
+            can_undo = rewind and verdict is not None and verdict.can_remove_rows
             return StandingWarning(name, LOST_CHECKPOINT, f"{text} {rewind} undoes it." if can_undo else text)
         self._report(name, replace(use, state=MISSED, location=_hashed(folder.url())))
-        no_rewind = planned.record.rewind_obstacle or "it has no restore point"
+        no_rewind = planned.record.rewind_obstacle or (verdict and verdict.sink_obstacle) or "it has no restore point"
         ways = (
             f"run {rewind}, which rebuilds it"
             if rewind
@@ -176,9 +176,9 @@ class LostCheckpoints:
         if not times or sum(each.at is not None and each.at > max(times) for each in self._row.revisions[1:]) > 1:
             return False
         versions = [record, *self._replaced(record.name)]
-        state = self._secrets.masked(sink_and_state(session, planned, self._row.name, self._settings)[1])
+        refs = absolute_refs(session, planned, self._row.name, self._settings).masked(self._secrets.masked)
         is_same = all(each.checkpoint == record.checkpoint for each in versions)
-        return is_same and any(each.current[1] == state for each in versions)
+        return is_same and any(each.used.checkpoint == refs.checkpoint for each in versions)
 
     def _replaced(self, query: str) -> list[QueryRecord]:
         with self._registry.engine.connect() as connection:
@@ -205,8 +205,8 @@ class LostCheckpoints:
             return None
 
     def _rewind_command(self, record: QueryRecord) -> str:
-        """The rewind to the query's newest point; empty if it has none."""
-        if (point := self._newest_point(record)) is None:
+        """The rewind to the query's newest point; empty if it has none, or if its sink rules that out."""
+        if (record.verdict and record.verdict.sink_obstacle) or (point := self._newest_point(record)) is None:
             return ""
         at = datetime.fromtimestamp((point.at_ms + 999) // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
         return f"`rollforward rewind {self._row.name} --query {record.name} --at {at}`"

@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import PurePosixPath
 from typing import Any
 
+from pipelines.checkpoint.entries import METADATA, OFFSETS
 from pipelines.scripts.deployment.libraries import calling_user_frame
 from pipelines.spark.file_calls import comparable
 
@@ -59,7 +60,7 @@ class OwnDeletions:
         since = self._started_at.get(path, self._began_at)
         folders = [folder for at, folder in _deleted.copy() if at >= since]
         folders += [folder for at, folder in _temporary.copy() if at >= self._began_at]
-        is_deleted = any(map(PurePosixPath(path, "offsets").is_relative_to, folders))
+        is_deleted = any(map(PurePosixPath(path, OFFSETS).is_relative_to, folders))
         return is_deleted or (path in self._present and not _has_local_checkpoint(path))
 
     def has_cleaned_up(self, url: str) -> bool:
@@ -73,7 +74,7 @@ def _path_of(location: str) -> str:
 
 
 def _has_local_checkpoint(path: str) -> bool:
-    return path.startswith("/") and os.path.isfile(f"{path}/metadata")
+    return path.startswith("/") and os.path.isfile(f"{path}/{METADATA}")
 
 
 @cache

@@ -13,10 +13,10 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.writer import Writer
+from pipelines.config.masking import without_secrets
 from pipelines.delivery.writes import capture
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, Cloning
+from pipelines.tables.writer import Writer
 
 # The options that name a destination.
 _NAMING = ("path", "topic", "dbtable")

@@ -17,7 +17,6 @@ from pyspark.sql import SparkSession
 from pyspark.sql.streaming.listener import QueryIdleEvent, QueryProgressEvent, StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
-from pipelines.delivery.base import SinkFailed
 from pipelines.driver.batch_reports import BatchDone
 from pipelines.driver.progress import Activity
 from pipelines.driver.query import QueryDriver
@@ -31,6 +30,7 @@ from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark import streams
 from pipelines.spark.background import run_in_background
 from pipelines.spark.errors import java_stack
+from pipelines.tables.batch import SinkFailed
 from statestore.errors import text_of
 from statestore.log.batch_log import slot_label, slot_of
 from statestore.runtime import logs

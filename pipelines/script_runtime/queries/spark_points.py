@@ -13,16 +13,18 @@ from concurrent.futures import wait
 import structlog
 from pyspark.sql import DataFrame
 
-from pipelines.admin.on_spark.checkpoint import OffsetEntry, StatelessCheckpoint, locations_of
-from pipelines.admin.on_spark.points import SparkPosition, checkpoint_point_store, kafka_offsets
+from pipelines.admin.on_spark.locations import locations_of
+from pipelines.admin.on_spark.points import SparkPosition, checkpoint_point_store
+from pipelines.checkpoint.entries import kafka_offsets
+from pipelines.checkpoint.move_back import OffsetEntry, StatelessCheckpoint
+from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.restore.marks import mark_sink
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
+from pipelines.tables.marks import mark_sink
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin

@@ -10,12 +10,13 @@ from functools import partial
 from typing import Any
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.guarantees import AT_LEAST_ONCE
 from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.statement import Job, Statement, add_query
+from pipelines.plan.refs import QueryRefs
 from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.tables.write_terms import AT_LEAST_ONCE
 
 # A function may write to a new folder in every batch, and each report is a command in the log.
 _REPORTS_MAX = 20
@@ -30,6 +31,11 @@ class WriteReports:
     def __init__(self, pipeline: str, script: Script, settings: Settings) -> None:
         self._pipeline, self._script, self._settings = pipeline, script, settings
         self._writes = {query.name: {write[:2]: write for write in query.writes} for query in script.queries}
+        self._refs = {
+            (query.name, write[:2]): ref.to_json()
+            for query in script.queries
+            for write, ref in zip(query.writes, query.written, strict=True)
+        }
         self._counts = {name: len(writes) for name, writes in self._writes.items()}
         self._repeats = {
             query.name: {(kind, target): count for kind, target, count in query.repeated_writes}
@@ -54,13 +60,13 @@ class WriteReports:
             self._put(name, sources=sources, change_options=options, outputs=list(outputs))
         self._report_verdict(record)
 
-    def report_in_use(self, query: str, in_use: tuple[str, ...]) -> None:
-        """Queue a report of the sink and the state that a query uses, unless the metastore shows those."""
-        known = self._records[query]
+    def report_in_use(self, query: str, refs: QueryRefs, state: str) -> None:
+        """Queue a report of what a query uses, unless the metastore shows that. `state` is as in its record."""
+        known, in_use = self._records[query], refs.texts(state)
         if in_use != known.current and self._lineage_reports[query] < _REPORTS_MAX:
-            self._records[query] = replace(known, in_use=in_use)
+            self._records[query] = replace(known, in_use=in_use, in_use_refs=refs.to_json())
             self._lineage_reports[query] += 1
-            self._put(query, in_use=list(in_use))
+            self._put(query, in_use=list(in_use), in_use_refs=refs.to_json())
 
     def report_differences(self, record: QueryRecord) -> None:
         """Queue a report of how a query differs from Spark, unless the metastore shows that."""
@@ -110,7 +116,9 @@ class WriteReports:
             self._put(query, repeated_writes=[[*key, count] for key, count in repeats.items()])
         elif writes.get(write[:2]) != write and self._counts.get(query, 0) < _REPORTS_MAX:
             writes[write[:2]], self._counts[query] = write, self._counts.get(query, 0) + 1
-            self._put(query, writes=list(map(list, writes.values())))
+            self._refs[query, write[:2]] = seen["ref"]
+            refs = [self._refs[query, key] for key in writes]
+            self._put(query, writes=list(map(list, writes.values())), write_refs=refs)
 
     def _report_plain_append(self, query: str, target: str) -> None:
         targets = self._plain_appends.setdefault(query, [])

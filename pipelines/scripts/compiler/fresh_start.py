@@ -11,15 +11,15 @@ from dataclasses import replace
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.file_log import FileLog, sink_target
-from pipelines.delivery.guarantees import is_callback, is_file_format
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.writer import Writer
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.config.masking import without_secrets
+from pipelines.delivery.guarantees import is_callback
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.offsets import named_start
 from pipelines.scripts.deployment.definition import EARLIEST, LATEST, SPARK, QueryRecord
 from pipelines.scripts.deployment.notices import Notice
+from pipelines.tables.open import open_sink
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
 
@@ -45,7 +45,7 @@ def started_fresh(
 
 
 def _has_checkpoint(session: SparkSession, location: str) -> bool:
-    return Folder(session, location).exists("metadata")
+    return CheckpointFiles(session, location).has_query()
 
 
 def fresh_folder(record: QueryRecord) -> str:
@@ -73,13 +73,13 @@ def require_not_discarded(
 
 def require_empty_file_sink(session: SparkSession, writer: Writer, query: str) -> None:
     """Raise `InvalidInput` if Spark's file sink would skip the batches of a query on a new checkpoint."""
-    kind, path = sink_target(session, writer)
-    is_used = path is not None and is_file_format(kind) and Folder(session, path).exists("_spark_metadata")
-    if is_used and FileLog(session, str(path)).last() >= 0:
+    table = open_sink(session, writer)
+    # Under a new query id, only a file sink has batches.
+    if table.last_batch("") >= 0:
         raise InvalidInput(
             "the output folder holds earlier batches, so Spark would skip those of a fresh start",
             query=query,
-            folder=without_secrets(str(path)),
+            folder=without_secrets(table.path),
             hint="write to an empty folder; or stop the pipeline, and move this one away first",
         )
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.lake.logs import DeltaAppends
-from pipelines.delivery.lake.support import DELTA, FORMATS, is_lake, why_driver_cannot_write, why_spark_writes
 from pipelines.delivery.stage import DELIVERY
-from pipelines.delivery.writer import Writer
 from pipelines.plan.stage import is_appended
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.query import CompiledQuery, QueryRequest
+from pipelines.tables.arrow.support import is_lake, why_driver_cannot_write, why_spark_writes
+from pipelines.tables.formats import format_named
+from pipelines.tables.open import open_sink
+from pipelines.tables.writer import Writer
 
 
 def stays_on_engine(request: QueryRequest) -> bool:
@@ -33,13 +34,15 @@ def keeps_checkpoint(compiled: CompiledQuery) -> bool:
 
 def engine_steps(compiled: CompiledQuery, frame: DataFrame, writer: Writer) -> str:
     """Say in words which steps of a query on the engine run in Arrow, and why Spark writes its files if it does."""
-    reason = writer.format.lower() in FORMATS and why_driver_cannot_write(frame.sparkSession, frame.schema, writer)
+    has_writer = format_named(writer.format).has_arrow_writer
+    reason = has_writer and why_driver_cannot_write(frame.sparkSession, frame.schema, writer)
     return compiled.evaluation + (f"; Spark writes its files, because {reason}" if reason else "")
 
 
 def why_spark_writes_now(frame: DataFrame, writer: Writer) -> str:
     """Why the sink, or the Delta table as it is now, needs Spark's writer; empty if neither does."""
-    reason = why_spark_writes(frame.sparkSession, frame.schema, writer)
-    if reason or writer.format.lower() != DELTA:
-        return reason
-    return DeltaAppends(frame.sparkSession, frame.schema, writer).why_spark_writes()
+    session, schema = frame.sparkSession, frame.schema
+    return (
+        why_spark_writes(session, schema, writer)
+        or open_sink(session, writer).arrow_commits(schema, writer, None).why_spark_writes()
+    )

@@ -14,11 +14,8 @@ from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.config.locations import URL, normalized_location
 from pipelines.config.settings import Settings
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.local_paths import written_location
-from pipelines.delivery.restore.marks import restorable_log
-from pipelines.delivery.writer import Writer
-from pipelines.plan.replay import JoinedTable, ReplayVerdict
+from pipelines.plan.refs import SinkKind, SinkRef, TableRef
+from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
@@ -26,8 +23,13 @@ from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
-from pipelines.scripts.deployment.definition import CHANGE_FEED, CHANGE_OPTIONS, SPARK, QueryRecord, SourceKind
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, SourceKind
 from pipelines.spark.errors import CALL_ERRORS
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.catalog import written_location
+from pipelines.tables.formats import change_option, format_named
+from pipelines.tables.marks import restorable_sink
+from pipelines.tables.writer import Writer
 
 log = structlog.get_logger()
 _KAFKA_KINDS = (SourceKind.SUBSCRIBE, SourceKind.ASSIGN, SourceKind.PATTERN)
@@ -46,7 +48,7 @@ def with_lineage(
     sources = [("", {})] if writer.is_continuous else stream_sources(frame)
     found = [_source(session, name, options, settings) for name, options in sources]
     tables = (
-        (masked(location), _change_option(*source))
+        (masked(location), change_option(*source))
         for (kind, location), source in zip(found, sources, strict=True)
         if kind in (SourceKind.TABLE, SourceKind.LIMITED_TABLE)
     )
@@ -65,13 +67,14 @@ def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str
     """What the query allows, and the tables that it joins."""
     session = frame.sparkSession
     joins = (
-        JoinedTable(masked(path and location_of(session, "parquet", path, None)), table.delta_log is not None)
+        TableRef(masked(path and location_of(session, "parquet", path, None)), table.versions is not None)
         for table in static_tables(jvm.analyzed(frame))
         for path in table.paths or ("",)
     )
     causes = replay_causes(frame, writer.output_mode)
-    can_remove_rows = restorable_log(session, writer) is not None
-    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), can_remove_rows, filter_fingerprint(frame))
+    sink = restorable_sink(session, writer)
+    obstacle = "" if sink is None else sink.why_not_restorable()
+    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), sink is not None, filter_fingerprint(frame), obstacle)
 
 
 def _stored_verdict(
@@ -93,28 +96,17 @@ def _source(
     if not (location := location_of(session, format_name, options.get("path", ""), None)):
         return SourceKind.OTHER, ""
     # Delta's offsets show how far a limited batch has read.
-    is_limited = format_name != "delta" and not _LIMITS.isdisjoint(options)
+    is_limited = not format_named(format_name).has_versions and not _LIMITS.isdisjoint(options)
     return SourceKind.LIMITED_TABLE if is_limited else SourceKind.TABLE, location
 
 
-def _change_option(format_name: str, options: Mapping[str, str]) -> str:
-    if format_name != "delta":
+def target_location(session: SparkSession, ref: SinkRef) -> str:
+    """The location of a `foreachBatch` function's write; empty if it has no files."""
+    if ref.kind is SinkKind.TABLE:
+        return location_of(session, ref.format, "", ref.target)
+    if ref.kind is not SinkKind.PATH or not (ref.format == "files" or format_named(ref.format).is_table):
         return ""
-    enabled = {name for name, value in options.items() if value.lower() == "true"}
-    # Delta still accepts this older name.
-    if "readchangedata" in enabled:
-        return CHANGE_FEED
-    return next((name for name in CHANGE_OPTIONS if name.lower() in enabled), "")
-
-
-def target_location(session: SparkSession, kind: str, target: str) -> str:
-    """The location of a `foreachBatch` function's write, given as in `SeenWrite`; empty if it has no files."""
-    if kind == "files":
-        return location_of(session, "parquet", target, None)
-    if kind not in ("delta", "iceberg", "table"):
-        return ""
-    is_path = "/" in target and not target.endswith("`")
-    return location_of(session, kind, target, None) if is_path else location_of(session, kind, "", target)
+    return location_of(session, "parquet" if ref.format == "files" else ref.format, ref.target, None)
 
 
 def location_of(session: SparkSession, format_name: str, path: str, table: str | None) -> str:

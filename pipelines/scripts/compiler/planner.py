@@ -15,14 +15,13 @@ from typing import Any, Protocol
 from pyspark.errors import IllegalArgumentException
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.position import read_checkpoint
 from pipelines.config.settings import Settings
-from pipelines.delivery.file_log import last_written
-from pipelines.delivery.guarantees import describe_sink, guarantee_of
-from pipelines.delivery.hadoop import existing_table_folder, table_format
-from pipelines.delivery.iceberg_log import IcebergTable, require_known_outcome
+from pipelines.delivery.guarantees import describe_sink, guarantee_of, sink_ref
 from pipelines.delivery.stage import DELIVERY, delivery_stage
-from pipelines.delivery.writer import Writer
 from pipelines.plan.migration import stage_slots
+from pipelines.plan.refs import CheckpointRef, QueryRefs
 from pipelines.plan.stage import ADDED_STORES, APPENDED, FIRST_TRIGGER, Stage
 from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, reads_socket
 from pipelines.scripts.compiler.deployed_differences import replacement_differences, running_differences
@@ -38,7 +37,7 @@ from pipelines.scripts.compiler.kafka_options import SERVERS, ignored_notices, j
 from pipelines.scripts.compiler.lake import began_with_kafka_sink, engine_steps, keeps_checkpoint, stays_on_engine
 from pipelines.scripts.compiler.latest import LatestOffsets
 from pipelines.scripts.compiler.lineage import with_lineage
-from pipelines.scripts.compiler.offsets import continuation, read_checkpoint, require_start_from, with_starts
+from pipelines.scripts.compiler.offsets import continuation, require_start_from, with_starts
 from pipelines.scripts.compiler.query import NO_STATE, STATELESS, CompiledQuery, QueryRequest, RunsOnSpark
 from pipelines.scripts.compiler.query_names import QueryNames
 from pipelines.scripts.compiler.start_report import StartReport
@@ -62,6 +61,10 @@ from pipelines.scripts.deployment.variables import Secrets
 from pipelines.sources.trigger_limits import LIMITS, SourceLimit
 from pipelines.spark.java import duration_ms, trigger_interval_s
 from pipelines.spark.streams import has_format
+from pipelines.tables.catalog import existing_table_folder, table_format
+from pipelines.tables.checkpoints import last_written
+from pipelines.tables.open import open_sink
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidConfig, InvalidInput
 from statestore.kafka.admin import Admin
 
@@ -177,9 +180,7 @@ class Planner:
         # A query stays on Spark, where its checkpoint is, even if a later release could run it.
         if known is not None and known.engine == SPARK:
             request = _past_old_checkpoint(request, known)
-            record = (
-                self._record(request, RunsOnSpark(_why_still_on_spark(known, request)), ()) if self._replaces else known
-            )
+            record = self._record(request, _still_on_spark(known, request), ()) if self._replaces else known
             return PlannedQuery(record, request.writer, None, (), False, abandoned_notices(known, record))
         compiled = _compile(request)
         if compiled == STATELESS and stays_on_engine(request):
@@ -208,7 +209,7 @@ class Planner:
         has_name = writer.query_name and self.names.is_distinct(writer.query_name)
         is_recognised = has_name or (location and known is not None and known.checkpoint == location)
         if not (is_recognised or self._is_revert):
-            had_other_sink = known is not None and not known.sink.lower().startswith("kafka")
+            had_other_sink = known is not None and known.declared.sink.format.lower() != "kafka"
             to_kafka = writer.format.lower() == "kafka" and request.is_service_kafka(writer.options.get(SERVERS, ""))
             require_same_topics(request.deployed, compiled, gains_kafka_sink=had_other_sink and to_kafka)
         require_no_loss(request.deployed[0], compiled, self._admin, is_revert=self._is_revert)
@@ -221,7 +222,8 @@ class Planner:
         if isinstance(compiled, RunsOnSpark):
             require_empty_file_sink(session, request.writer, request.name)
             request = _past_old_checkpoint(request, record)
-            record = replace(record, state=self._secrets.masked(self._state(request, ())))
+            refs = self._refs(request, ())
+            record = replace(record, state=refs.texts(record.state)[1], refs=refs.to_json())
             return PlannedQuery(
                 record, request.writer, None, (), True, fresh_notices(request.frame, request.writer, record)
             )
@@ -317,7 +319,7 @@ class Planner:
         start = f"--start-from {self._script.start_from}" if checkpoint.has_state else "its committed offsets"
         notices = report.with_checkpoint(start)
         if ends and location is not None:
-            require_known_outcome(session, request.writer, location)
+            open_sink(session, request.writer).require_known_outcome(CheckpointFiles(session, location))
             notices += (Notice(f"{request.name} first repeats batch {first_batch}, which Spark has not committed"),)
         return tuple(stages), notices
 
@@ -325,7 +327,6 @@ class Planner:
         self, request: QueryRequest, compiled: CompiledQuery | RunsOnSpark, stages: Sequence[Stage]
     ) -> QueryRecord:
         writer, masked = request.writer, self._secrets.masked
-        iceberg = IcebergTable.of_sink(request.frame.sparkSession, writer)
         guarantee = guarantee_of(
             writer,
             on_engine=bool(stages),
@@ -333,7 +334,7 @@ class Planner:
             delivered=any(stage.kind == DELIVERY for stage in stages),
             table_format=writer.table and table_format(request.frame.sparkSession, writer.table, writer.format),
             reads_socket=reads_socket(request.frame),
-            leaves_main_branch=iceberg is not None and iceberg.leaves_main_branch,
+            leaves_main_branch=open_sink(request.frame.sparkSession, writer).leaves_main_branch(),
         )
         self._require_guarantee(request.name, guarantee.level, guarantee.reason)
         ours = [each for each in kafka_sources(request.frame) if self._settings.is_service_kafka(each.get(SERVERS, ""))]
@@ -342,15 +343,17 @@ class Planner:
         known = None if request.name in self._fresh else self._records.get(request.name)
         latest = tuple(self.latest.resolve(request.frame, ours).items()) if known is None else known.latest_offsets
         if isinstance(compiled, RunsOnSpark):
-            reason, steps = compiled.reason, describe_steps(request)
+            reason, no_state, (steps, arrow_batches) = compiled.reason, compiled.no_state, describe_steps(request)
         else:
-            reason, steps = "", engine_steps(compiled, request.frame, writer)
+            reason, no_state, steps, arrow_batches = "", False, engine_steps(compiled, request.frame, writer), False
+        refs = self._refs(request, stages)
+        sink, state = refs.texts(_state_without_checkpoint(stages))
         record = QueryRecord(
             name=request.name,
             engine=ROLLFORWARD if stages else SPARK,
             reason=reason,
-            state=masked(self._state(request, stages)),
-            sink=masked(describe_sink(writer)),
+            state=state,
+            sink=sink,
             guarantee=str(guarantee.level),
             guarantee_reason=guarantee.reason,
             topics=tuple(dict.fromkeys(filter(None, topics))),
@@ -363,6 +366,9 @@ class Planner:
             latest_offsets=latest,
             steps=masked(steps),
             query_name="" if self.names.is_later_location(request.name) else masked(writer.query_name or ""),
+            refs=refs.to_json(),
+            no_state=no_state,
+            arrow_batches=arrow_batches,
         )
         if known is not None:
             record = replace(record, fresh_at_ms=known.fresh_at_ms, old_checkpoints=known.old_checkpoints)
@@ -378,13 +384,12 @@ class Planner:
                 hint="change the sink, or deploy without --require",
             )
 
-    def _state(self, request: QueryRequest, stages: Sequence[Stage]) -> str:
-        if stages:
-            return "transactional stores" if any(stage.state_schema for stage in stages) else "offsets in Kafka"
-        if not is_recoverable(request.writer):
-            return "none: Spark starts this query anew in every run"
-        location = own_checkpoint(request.frame.sparkSession, request.writer)
-        return f"Spark checkpoint {location or 'under ' + checkpoint_root(self._settings, self._pipeline)}"
+    def _refs(self, request: QueryRequest, stages: Sequence[Stage]) -> QueryRefs:
+        checkpoint = None
+        if not stages and is_recoverable(request.writer):
+            location = own_checkpoint(request.frame.sparkSession, request.writer)
+            checkpoint = CheckpointRef(location or checkpoint_root(self._settings, self._pipeline), not location)
+        return QueryRefs(sink_ref(request.writer), checkpoint).masked(self._secrets.masked)
 
     def _topic_id(self, topic: str) -> str:
         found = self._admin.describe([topic]).get(topic)
@@ -419,6 +424,12 @@ def _compile(request: QueryRequest) -> CompiledQuery | RunsOnSpark:
     return compiled
 
 
+def _state_without_checkpoint(stages: Sequence[Stage]) -> str:
+    if not stages:
+        return "none: Spark starts this query anew in every run"
+    return "transactional stores" if any(stage.state_schema for stage in stages) else "offsets in Kafka"
+
+
 def _java_sink_options(request: QueryRequest) -> str:
     return java_sink_options(request.writer.options) if request.writer.format.lower() == "kafka" else ""
 
@@ -450,24 +461,24 @@ def _notices(request: QueryRequest, compiled: CompiledQuery, record: QueryRecord
     return tuple(notices)
 
 
-def _why_still_on_spark(known: QueryRecord, request: QueryRequest) -> str:
+def _still_on_spark(known: QueryRecord, request: QueryRequest) -> RunsOnSpark:
     """Explain why a query that was deployed on Spark's own engine stays there after its code is replaced.
 
     Raises `InvalidInput` if the query has gained state.
     """
     compiled = _compile(request)
     if isinstance(compiled, RunsOnSpark):
-        return compiled.reason
-    if known.reason.startswith(NO_STATE) and not has_state(compiled):
-        return f"{NO_STATE}its checkpoint is there; give it a new queryName to move it"
-    if known.reason.startswith(NO_STATE):
+        return compiled
+    if known.is_left_for_lack_of_state and not has_state(compiled):
+        return RunsOnSpark(f"{NO_STATE}its checkpoint is there; give it a new queryName to move it", no_state=True)
+    if known.is_left_for_lack_of_state:
         raise InvalidInput(
             "the deployed query runs on Spark, and its new version needs Rollforward's engine",
             query=known.name,
             hint="if it sets checkpointLocation, give it a new queryName, and it continues from the offsets there; "
             f"or add --start-fresh {known.name}, which starts it from its startingOffsets",
         )
-    return "its checkpoint is there; give it a new queryName to move it"
+    return RunsOnSpark("its checkpoint is there; give it a new queryName to move it")
 
 
 def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequence[Stage]) -> CompiledQuery:

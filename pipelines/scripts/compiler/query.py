@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from pipelines.delivery.writer import Writer
 from pipelines.engine.program import ArrowSegment, Program, SparkSegment
 from pipelines.plan.stage import Stage
+from pipelines.tables.writer import Writer
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from pipelines.scripts.compiler.catalyst.observe import Observation
 
 ALL_IN_ARROW = "all in Arrow"
+ALL_IN_SPARK = "all in Spark"
 
 
 @dataclass(frozen=True)
@@ -93,11 +94,14 @@ class CompiledQuery:
 
 @dataclass(frozen=True)
 class RunsOnSpark:
-    """The decision to leave a script's streaming query to Spark's own engine, unchanged, with the reason."""
+    """The decision to leave a script's streaming query to Spark's own engine, unchanged, with the reason.
+
+    no_state: the reason is only that it has no state.
+    """
 
     reason: str
+    no_state: bool = False
 
 
-# The records of such queries store a reason that begins like this. A replacement and a clone look for it.
 NO_STATE = "it has no state, and "
-STATELESS = RunsOnSpark(f"{NO_STATE}does not write to the service's Kafka")
+STATELESS = RunsOnSpark(f"{NO_STATE}does not write to the service's Kafka", no_state=True)

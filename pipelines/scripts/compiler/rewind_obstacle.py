@@ -5,10 +5,11 @@ from __future__ import annotations
 from pyspark.sql import DataFrame
 
 from pipelines.config.settings import Settings
-from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
 from pipelines.scripts.compiler.kafka_options import SERVERS
+from pipelines.tables.formats import format_named
+from pipelines.tables.writer import Writer
 
 HAS_STATE = "it keeps state in Spark's checkpoint"
 
@@ -18,7 +19,7 @@ def rewind_obstacle(frame: DataFrame, writer: Writer, settings: Settings) -> str
     if has_state(jvm.analyzed(frame)):
         return HAS_STATE
     for name, options in stream_sources(frame):
-        if name not in ("kafka", "delta"):
+        if name != "kafka" and not format_named(name).has_versions:
             return (
                 f"its source has the format {name or 'of a custom class'}, and only Kafka and Delta can be read again"
             )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from pipelines.delivery.base import without_secrets
-from pipelines.delivery.hadoop import Folder
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.config.masking import without_secrets
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.offsets import named_start
 from pipelines.scripts.compiler.query import QueryRequest
@@ -29,7 +29,7 @@ class StartReport:
         # The query's record shows a full URL as it is, and perhaps only the drivers' machines can reach it.
         if self.location is not None and "://" in self.location and not self.needs_checkpoint:
             return ()
-        if self.location is not None and (self._folder.names("offsets") or self._folder.names("sources")):
+        if self.location is not None and self._folder.has_position():
             return self._notice(f"continues from its checkpoint at {self._url}", "its checkpoint")
         return self.without_checkpoint(kafka_sources(self.request.frame))
 
@@ -64,9 +64,9 @@ class StartReport:
         return (Notice(f"{name} {text}", heading, name, start),)
 
     @property
-    def _folder(self) -> Folder:
+    def _folder(self) -> CheckpointFiles:
         assert self.location is not None
-        return Folder(self.request.frame.sparkSession, self.location)
+        return CheckpointFiles(self.request.frame.sparkSession, self.location)
 
     @property
     def _url(self) -> str:

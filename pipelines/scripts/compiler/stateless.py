@@ -7,10 +7,6 @@ from contextlib import suppress
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.delivery.lake.parquet import NeedsSparkWriter
-from pipelines.delivery.lake.support import FORMATS
-from pipelines.delivery.lake.uploads import uploader_of
-from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm, kafka_sources
 from pipelines.scripts.compiler.catalyst.keys import streaming_nodes
 from pipelines.scripts.compiler.catalyst.lowering.micro_batches import BatchPlan
@@ -18,9 +14,12 @@ from pipelines.scripts.compiler.catalyst.lowering.scope import SETTINGS, StaysIn
 from pipelines.scripts.compiler.catalyst.nodes import CUTS
 from pipelines.scripts.compiler.kafka_options import ISOLATION, SERVERS
 from pipelines.scripts.compiler.lake import why_spark_writes_now
-from pipelines.scripts.compiler.query import ALL_IN_ARROW, QueryRequest
-from pipelines.scripts.deployment.definition import ALL_IN_SPARK
+from pipelines.scripts.compiler.query import ALL_IN_ARROW, ALL_IN_SPARK, QueryRequest
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.tables.arrow.parquet import NeedsSparkWriter
+from pipelines.tables.arrow.uploads import uploader_of
+from pipelines.tables.formats import format_named
+from pipelines.tables.writer import Writer
 
 _LARGE_TYPES = "spark.sql.execution.arrow.useLargeVarTypes"
 # It limits a worker's address space, of which native libraries and their threads reserve far more than they use.
@@ -71,23 +70,23 @@ def why_workers_cannot_write(frame: DataFrame, writer: Writer) -> str:
     return ""
 
 
-def describe_steps(request: QueryRequest) -> str:
-    """Say in words what Arrow does in the query's large batches, and what keeps the rest in Spark."""
+def describe_steps(request: QueryRequest) -> tuple[str, bool]:
+    """Say in words what Arrow does in the query's large batches and what keeps the rest in Spark, and whether it does any."""
     frame = request.frame
     if reason := (why_all_in_spark(frame, request.writer) if request.uses_arrow else "script_arrow is off"):
-        return f"{ALL_IN_SPARK}, because {reason}"
+        return f"{ALL_IN_SPARK}, because {reason}", False
     unwritable = why_workers_cannot_write(frame, request.writer)
-    is_unwritable_lake = unwritable and request.writer.format.lower() in FORMATS
+    is_unwritable_lake = unwritable and format_named(request.writer.format).has_arrow_writer
     writing = [f"Spark writes its files, because {unwritable}"] if is_unwritable_lake else []
     try:
         needs_spark = _first_step_in_spark(frame, writes_files=not unwritable)
     except StaysInSpark as error:
         cause = f"of {error}" if str(error) else "it parses neither JSON nor Avro"
-        return "; ".join([f"{ALL_IN_SPARK}, because {cause}", *writing])
+        return "; ".join([f"{ALL_IN_SPARK}, because {cause}", *writing]), False
     parts = [f"in Arrow: parsing; in Spark, because of {needs_spark}: the rest" if needs_spark else ALL_IN_ARROW]
     if reason := why_spark_reads(frame, request.is_service_kafka):
         parts.append(f"Spark reads its records, because {reason}")
-    return "; ".join([*parts, *writing])
+    return "; ".join([*parts, *writing]), True
 
 
 def _first_step_in_spark(frame: DataFrame, *, writes_files: bool) -> str:

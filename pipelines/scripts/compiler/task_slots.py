@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.spark.java import available_processors
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 
 _LOCAL = re.compile(r"local(?:\[(\d+|\*).*\])?")

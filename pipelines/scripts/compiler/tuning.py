@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator
 
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.checkpoint.files import last_planned
 from pipelines.config.settings import Settings
-from pipelines.delivery.file_log import last_planned
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint

@@ -9,8 +9,10 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from pipelines.plan.refs import QueryRefs, SinkRef
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.plan.stage import Stage
+from pipelines.scripts.deployment import old_records
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -19,19 +21,13 @@ if TYPE_CHECKING:
 
 ROLLFORWARD, SPARK = "rollforward", "spark"
 EXACTLY_ONCE = "exactly-once"
-ALL_IN_SPARK = "all in Spark"
 # Where a stateful query starts if Spark has left a checkpoint for it.
 STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest"
 # The fields of a `Script` that a deploy of the same code may change.
 BACKFILL_FIELDS = ("time_columns", "idempotent", "destinations")
 _FRESH_FIELDS = ("fresh_at_ms", "old_checkpoints")
-# How the `state` of a query on Spark begins if the script chooses the location, and if the driver does.
-OWN_CHECKPOINT = "Spark checkpoint "
-DEFAULT_CHECKPOINT = "Spark checkpoint under "
 # Sinks that write nothing outside the driver.
 HARMLESS_SINKS = ("console", "memory", "noop")
-# The options with which a stream from a Delta table goes on after rows were rewritten. The first that is set applies.
-CHANGE_FEED, SKIP_CHANGES, IGNORE_CHANGES = CHANGE_OPTIONS = ("readChangeFeed", "skipChangeCommits", "ignoreChanges")
 
 
 class ScriptFailed(InvalidInput):
@@ -95,6 +91,11 @@ class QueryRecord:
     rewind_obstacle: why a query on Spark has no restore points. Empty if it has them.
     starts_afresh: its deploy has seen the script delete its Spark checkpoint, or make it with `tempfile`.
     replay: the JSON of its `verdict`. Empty before 0.8.0, until a driver has started the query.
+
+    These have the facts that other fields give in words. Releases before 0.8.0 lack them, so read the properties.
+    refs, location_refs, in_use_refs: the JSON of the `QueryRefs` for `sink` and `state`, `locations` and `in_use`.
+    write_refs: the JSON of a `SinkRef` for each of the `writes`.
+    no_state, arrow_batches: for a query on Spark, what `reason` and `steps` say.
     """
 
     name: str
@@ -129,13 +130,43 @@ class QueryRecord:
     starts_afresh: bool = False
     change_options: tuple[tuple[str, str], ...] = ()
     replay: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    calls: Mapping[str, Any] | None = field(default=None, hash=False)
+    refs: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    location_refs: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    in_use_refs: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    write_refs: tuple[Mapping[str, str], ...] = field(default=(), hash=False)
+    no_state: bool | None = None
+    arrow_batches: bool | None = None
 
     @property
     def verdict(self) -> ReplayVerdict | None:
         """What its plan allowed when it was last deployed or started; None if that is not recorded."""
         return ReplayVerdict.from_json(self.replay) if self.replay else None
 
-    calls: Mapping[str, Any] | None = field(default=None, hash=False)
+    @property
+    def declared(self) -> QueryRefs:
+        """The sink and the checkpoint as the script gives them. Their paths may be relative."""
+        return _refs(self.refs, (self.sink, self.state))
+
+    @property
+    def deployed(self) -> QueryRefs:
+        """The same with absolute paths, if a deploy has seen them."""
+        return _refs(self.location_refs, self.locations) if self.locations else self.declared
+
+    @property
+    def used(self) -> QueryRefs:
+        """The sink and the checkpoint that the query really uses."""
+        return _refs(self.in_use_refs, self.in_use) if self.in_use else self.deployed
+
+    @property
+    def written(self) -> list[SinkRef]:
+        """The targets of its `writes`."""
+        return old_records.written_refs({"writes": self.writes, "write_refs": self.write_refs})
+
+    @property
+    def is_left_for_lack_of_state(self) -> bool:
+        """Whether it runs on Spark only because it has no state."""
+        return old_records.says_no_state(self.reason) if self.no_state is None else self.no_state
 
     @property
     def current(self) -> tuple[str, ...]:
@@ -145,10 +176,11 @@ class QueryRecord:
     @property
     def moved(self) -> str:
         """How the sink or checkpoint in use differs from the deploy's; empty if neither does."""
+        pairs = list(zip(self.locations, self.in_use, strict=False))
+        # The default is below the home of whichever machine looks.
+        pairs = pairs[:1] if self.deployed.has_default_checkpoint and self.used.has_default_checkpoint else pairs
         return "; ".join(
-            f"{self.name} uses {now}, but its deploy saw {before}"
-            for before, now in zip(self.locations, self.in_use, strict=False)
-            if before != now and not all(each.startswith(DEFAULT_CHECKPOINT) for each in (before, now))
+            f"{self.name} uses {now}, but its deploy saw {before}" for before, now in pairs if before != now
         )
 
     @property
@@ -159,7 +191,8 @@ class QueryRecord:
     @property
     def has_arrow_batches(self) -> bool:
         """Whether Structured Streaming runs the query, with Arrow within some of its batches."""
-        return self.engine == SPARK and bool(self.steps) and not self.steps.startswith(ALL_IN_SPARK)
+        has_them = old_records.says_arrow(self.steps) if self.arrow_batches is None else self.arrow_batches
+        return self.engine == SPARK and has_them
 
     @property
     def runs_on(self) -> str:
@@ -290,13 +323,16 @@ class Script:
                 "starts_afresh",
                 "replay",
                 "query_name",
+                "refs",
+                "location_refs",
+                "in_use_refs",
+                "write_refs",
             ):
                 if not query[optional]:
                     del query[optional]
-            if query["calls"] is None:
-                del query["calls"]
-            if query["differences"] is None:
-                del query["differences"]
+            for unknown in ("calls", "differences", "no_state", "arrow_batches"):
+                if query[unknown] is None:
+                    del query[unknown]
         return plain
 
     @classmethod
@@ -371,6 +407,10 @@ class Inspection:
     imports: tuple[SpooledQuery, ...] = ()
     export_obstacles: Mapping[str, str] = field(default_factory=dict)
     unsafe_functions: Mapping[str, str] = field(default_factory=dict)
+
+
+def _refs(stored: Mapping[str, Any], texts: tuple[str, ...]) -> QueryRefs:
+    return QueryRefs.from_json(stored) if stored else old_records.parse_refs(*texts)
 
 
 def _tupled(value: Any) -> Any:

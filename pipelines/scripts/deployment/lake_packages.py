@@ -11,9 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from pipelines.config.spark_version import installed_spark, line_of
-from pipelines.delivery.iceberg_log import ICEBERG_HINT, ICEBERG_PACKAGE
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE, LAKE_PACKAGE, SCALA, SparkOptions
-from pipelines.spark_compat import DELTA_EXCLUDES
+from pipelines.spark_compat import DELTA_EXCLUDES, ICEBERG_HINT, ICEBERG_PACKAGE
 from statestore.errors import InvalidInput
 
 # These must have the version of the main package.

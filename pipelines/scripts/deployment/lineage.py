@@ -1,19 +1,24 @@
-"""Finds the deployed queries that stream from a table or join it, in all pipelines.
+"""Who writes a table, streams from it and joins it, and who reads a topic, in all pipelines.
 
 Locations are spelled as in `compiler/lineage.py`, which records them.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 
-from pipelines.metastore.deploy import deployed_chains
-from pipelines.metastore.registry import PipelineDefinition
+from pipelines.metastore.deploy import deployed_chains, deployed_stages
+from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query, script_names
-from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.plan.refs import SinkKind, overlaps
+from pipelines.plan.sink import SQL_SINK, sink_plan
+from pipelines.plan.sql_plan import sql_plan_of
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script, SourceKind
+from pipelines.scripts.deployment.old_records import written_refs
+from pipelines.tables.appenders import Appender
 from statestore.errors import InvalidInput
 
 
@@ -58,6 +63,22 @@ def deployed_queries(rows: Iterable[PipelineDefinition]) -> Iterator[DeployedQue
     return (DeployedQuery(row.name, record) for row in rows for record in possible_queries(row))
 
 
+def table_writers(rows: Iterable[PipelineDefinition], location: str) -> list[DeployedQuery]:
+    """The queries that write the table or folder at `location`, as their sink or through their function."""
+    return [each for each in deployed_queries(rows) if location in each.record.outputs]
+
+
+def database_writers(rows: Iterable[PipelineDefinition]) -> Iterator[Appender]:
+    """The JDBC writes that the `foreachBatch` functions of these pipelines were seen to make, and their SQL sinks."""
+    for row in rows:
+        for query in (row.script or {}).get("queries", ()):
+            tables = (each for each in written_refs(query) if each.kind is SinkKind.DATABASE)
+            yield from (Appender(f"{row.name}/{query['name']}", each.address, each.target) for each in tables)
+        for each in deployed_stages(row) if row.sql else ():
+            if (plan := sink_plan(each.stage)) is not None:
+                yield Appender(f"{row.name}/{each.stage.query}", "", plan.table)
+
+
 def stream_readers(rows: Iterable[PipelineDefinition], location: str) -> list[DeployedQuery]:
     """The queries that stream from the table or folder at `location`, or from a part of it."""
     return [each for each in deployed_queries(rows) if any(overlaps(table, location) for table in each.record.tables)]
@@ -67,22 +88,6 @@ def table_joiners(rows: Iterable[PipelineDefinition], location: str) -> list[Dep
     """The queries that are known to join the table or folder at `location`, or a part of it, as a static side."""
     joins = ((each, verdict.joins) for each in deployed_queries(rows) if (verdict := each.record.verdict) is not None)
     return [each for each, tables in joins if any(t.location and overlaps(t.location, location) for t in tables)]
-
-
-def overlaps(source: str, sink: str) -> bool:
-    """Whether a source, which may be a glob, names the sink, a part of it, or a folder of which it is a partition."""
-    patterns, names = source.split("/"), sink.split("/")
-    is_partition = all("=" in name for name in names[len(patterns) :])
-    return is_partition and all(map(_matches, patterns, names))
-
-
-def _matches(pattern: str, name: str) -> bool:
-    """Whether one part of Hadoop's glob matches a folder's name."""
-    if pattern == name:
-        return True
-    if (group := re.search(r"\{([^{}]*)\}", pattern)) is None:
-        return fnmatchcase(name, pattern.replace("[^", "[!"))
-    return any(_matches(pattern[: group.start()] + each + pattern[group.end() :], name) for each in group[1].split(","))
 
 
 def resolve_queries(rows: Sequence[PipelineDefinition], pipeline: str, given: Iterable[str]) -> tuple[str, ...]:
@@ -109,3 +114,42 @@ def _resolved(rows: dict[str, PipelineDefinition], pipeline: str, given: str) ->
 def query_names(row: PipelineDefinition) -> dict[str, str]:
     """The names of a pipeline's queries, each with its `queryName` if a script has given it one."""
     return dict.fromkeys(deployed_chains(row), "") if row.script is None else script_names(row.script)
+
+
+def topic_readers(rows: Iterable[PipelineDefinition], result_topic: str, *, except_of_tables: bool) -> list[str]:
+    """The queries on the engine that would get this topic's results twice, each as `pipeline.query`."""
+    chains = [stages for each in rows for stages in deployed_chains(each).values()]
+    topics, readers = [result_topic], list[str]()
+    for topic in topics:
+        for stages in chains:
+            first, last = stages[0].stage, stages[-1].stage
+            if first.kind == SQL_SINK or all(source.topic != topic for source in first.read_inputs.values()):
+                continue
+            if not except_of_tables or (plan := sql_plan_of(last)) is None or plan.streams:
+                readers.append(f"{stages[0].pipeline}.{first.query}")
+            elif last.output.topic not in topics:
+                topics.append(last.output.topic)
+    return list(dict.fromkeys(readers))
+
+
+def spark_readers(rows: Iterable[PipelineDefinition], topic: str) -> list[str]:
+    """The queries on Spark that may read the topic, each as `pipeline.query`."""
+    on_spark = (each for each in deployed_queries(rows) if each.record.engine == SPARK)
+    return [each.name for each in on_spark if _may_read(each.record, topic)]
+
+
+def definitions_with(registry: Registry, row: PipelineDefinition) -> list[PipelineDefinition]:
+    """All pipelines. `row` stands for its own, since it may be the definition after a revert."""
+    return [row if each.name == row.name else each for each in registry.pipelines()]
+
+
+def _may_read(record: QueryRecord, topic: str) -> bool:
+    try:
+        return topic in record.topics or any(
+            (kind == SourceKind.PATTERN and re.fullmatch(value, topic))
+            or (kind == SourceKind.ASSIGN and topic in json.loads(value))
+            for kind, value in record.sources
+        )
+    except (re.error, ValueError):
+        # The syntax is one that only Java knows.
+        return True

@@ -6,9 +6,9 @@ import re
 
 from pyspark.sql import SparkSession
 
-from pipelines.delivery.iceberg_log import ICEBERG_HINT
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
 from pipelines.spark.java import has_class
+from pipelines.spark_compat import ICEBERG_HINT
 from statestore.errors import InvalidInput
 
 _MISSING = re.compile(
@@ -40,9 +40,9 @@ def missing_name(error_text: str) -> str:
     return "" if found is None else found[1].rstrip(".")
 
 
-def require_delta(session: SparkSession) -> None:
-    """Raise `InvalidInput` unless the JVM has Delta's classes. For a table, Spark would notice only at the first start."""
-    if not has_class(session, "io.delta.sql.DeltaSparkSessionExtension"):
+def require_package(session: SparkSession, sink_format: str) -> None:
+    """Raise `InvalidInput` for a Delta sink without Delta's classes. For a table, Spark would notice only at its start."""
+    if sink_format.lower() == "delta" and not has_class(session, "io.delta.sql.DeltaSparkSessionExtension"):
         raise InvalidInput("the script writes Delta without naming its package", hint=_DELTA_HINT)
 
 

@@ -20,9 +20,10 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
+from pipelines.checkpoint.export import LastBatch, NewCheckpoint
+from pipelines.checkpoint.files import CheckpointFiles, CommittedBatch
 from pipelines.operators.rerouting.tasks import NewTasks, Page
 from pipelines.scripts.compiler.catalyst import jvm
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles, CommittedBatch
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
 from pipelines.scripts.spark_state import rewriter
@@ -30,7 +31,6 @@ from pipelines.scripts.spark_state.comparison import PlanComparison
 from pipelines.scripts.spark_state.export_tables import Checksums, TableFiles
 from pipelines.scripts.spark_state.exporters import EXPORTERS, Export, Family
 from pipelines.scripts.spark_state.importers import IMPORTERS
-from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
 from pipelines.scripts.spark_state.optimized import operator_in
 from pipelines.scripts.spark_state.pushed_filters import PushedFilter
 from pipelines.scripts.spark_state.query import QueryImport, root_cause

@@ -16,11 +16,11 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.delivery.hadoop import Folder, glob_escaped
 from pipelines.operators.rerouting.routes import by_store, own_keys
 from pipelines.operators.rerouting.tasks import Page
 from pipelines.scripts.compiler.catalyst import wire
 from pipelines.scripts.spark_state.exporters import HASH, Table
+from pipelines.spark.hadoop import Folder, glob_escaped
 from pipelines.spark.java import temporary_folder
 from pipelines.spark_compat import from_arrow_schema
 from statestore.checksums.column_hashes import column_hashes

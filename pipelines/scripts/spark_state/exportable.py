@@ -10,7 +10,6 @@ from typing import Any
 from pyspark.sql import SparkSession
 
 from pipelines.config.spark_version import installed_spark
-from pipelines.delivery.writer import Writer
 from pipelines.operators.buffers import RestoreBuffers
 from pipelines.operators.processor.frames import PandasForm
 from pipelines.operators.processor.group_state import GroupFunction
@@ -29,6 +28,8 @@ from pipelines.scripts.spark_state.exporters import EXPORTERS
 from pipelines.scripts.spark_state.stored import NotCovered
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark_compat import EXPORT_LINES, LINE
+from pipelines.tables.formats import format_named
+from pipelines.tables.writer import Writer
 
 # The types with which the export is tested. A processor's key passes through Python, which may change its bytes.
 _PROCESSOR_KEYS = {"boolean", "byte", "short", "integer", "long", "decimal", "string", "date", "timestamp"}
@@ -50,8 +51,8 @@ def why_not_exportable(session: SparkSession, compiled: CompiledQuery, writer: W
         return f"the export is tested with Spark {tested}, and not with {installed_spark()}"
     if keeps_checkpoint(compiled):
         return "it has no state, and keeps its own Spark checkpoint up to date"
-    if writer.format.lower() == "iceberg":
-        return "the export is not tested with an Iceberg sink"
+    if obstacle := format_named(writer.format).export_obstacle:
+        return obstacle
     if writer.table is not None:
         return "the export is not tested with toTable"
     for name, value in _SETTINGS.items():

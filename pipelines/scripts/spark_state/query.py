@@ -8,12 +8,12 @@ from functools import partial
 
 from pyspark.sql import DataFrame
 
+from pipelines.checkpoint.files import CheckpointFiles, CommittedBatch
 from pipelines.operators.event_time import Measured
 from pipelines.operators.rerouting.tasks import NewTasks
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
 from pipelines.scripts.compiler.catalyst.nodes import Node
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles, CommittedBatch
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK, WatermarkClock
 from pipelines.scripts.spark_state import aggregates, deduplicate, joins, processors  # noqa: F401

@@ -10,13 +10,11 @@ from typing import IO
 
 from pyspark.sql import DataFrame
 
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.position import read_checkpoint
 from pipelines.config.settings import Settings
-from pipelines.delivery.file_log import last_written
 from pipelines.delivery.stage import DELIVERY
-from pipelines.delivery.writer import Writer
 from pipelines.plan.stage import Stage
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
-from pipelines.scripts.compiler.offsets import read_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, checkpoint_hash, has_state, own_checkpoint
 from pipelines.scripts.compiler.query import CompiledQuery
 from pipelines.scripts.deployment.definition import EARLIEST, STATE, Request, Script
@@ -26,6 +24,8 @@ from pipelines.scripts.spark_state.sources import SETTLE, checked_starts
 from pipelines.scripts.spark_state.spool import SpooledQuery, SpooledStage
 from pipelines.scripts.spark_state.zone import needs_zone
 from pipelines.spark.java import is_stopped
+from pipelines.tables.checkpoints import last_written
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -233,6 +233,6 @@ def _while_unchanged(queries: Collection[_Checked]) -> Iterator[None]:
         yield
     finally:
         for each in queries:
-            if each.files.numbers("offsets")[-1:] != [each.state.batch.number]:
+            if each.files.planned_batches()[-1:] != [each.state.batch.number]:
                 hint = "stop the Spark job, and deploy again"
                 raise InvalidInput("the checkpoint has changed while it was read", query=each.query.name, hint=hint)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pipelines.checkpoint.position import SourceOffsets
 from pipelines.plan.stage import StageInput
-from pipelines.scripts.compiler.offsets import SourceOffsets
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 

@@ -12,10 +12,10 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql.types import StructField, StructType, _parse_datatype_json_value
 
+from pipelines.checkpoint.files import CheckpointFiles, CommittedBatch
 from pipelines.scripts.compiler.catalyst import jvm, wire
 from pipelines.scripts.compiler.catalyst.jvm import Expression, Plan
 from pipelines.scripts.compiler.catalyst.segments import applied
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles, CommittedBatch
 from pipelines.spark.arrow_frames import pages_of
 from pipelines.spark.streams import query_manager
 

@@ -18,10 +18,10 @@ from ops.rescaling.plan import plan_rescale
 from pipelines.admin.clone import clone
 from pipelines.admin.clone_script import ScriptOptions
 from pipelines.admin.reset import Target
-from pipelines.backfill.scripts.time_column import DAY_S
 from pipelines.reads.as_of import point_store
 from pipelines.reads.backlog import BacklogReader
 from pipelines.scripts.compiler.catalyst import deduplicate
+from pipelines.tables.time_column import DAY_S
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from tests.support.chains import Killed

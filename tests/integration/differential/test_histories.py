@@ -13,7 +13,7 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 from structlog.testing import capture_logs
 
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from ops.actions.reset import reset_all
 from ops.machine.environment import script_jars
 from pipelines.admin.reset import Target
@@ -123,7 +123,7 @@ def test_a_dead_letter_counts_once_after_a_rewind_and_a_reset(world):
         job.run()
     job.deploy(total("replace(v, ',', '')"))
     job.stop()
-    rewind_all(job.registry, job.settings, job.name, "q", batch=0, at_ms=None, dry_run=False, on_progress=print)
+    recover_all_at(job.registry, job.settings, job.name, "q", batch=0, at_ms=None, dry_run=False, on_progress=print)
     job.run()
     assert [False, True] == [each["superseded"] for each in job.letters()]
     assert (0, 2030) == (job.replay(job.letters()[1:]), last_total(job))

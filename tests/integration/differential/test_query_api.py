@@ -8,9 +8,9 @@ from pyspark.sql import functions as F
 from pyspark.sql.streaming import StatefulProcessor
 
 from ops.machine.environment import script_jars
-from pipelines.delivery.writer import Writer
 from pipelines.driver.tasks import StageTasks
 from pipelines.plan.replacement import INCOMPATIBLE, by_query, compare
+from pipelines.tables.writer import Writer
 from pipelines.testing.memory import MemoryQuery, Message
 from statestore.errors import Unavailable
 from statestore.layouts.named import store_prefix

@@ -14,13 +14,13 @@ from pyspark.sql import types as T
 
 from pipelines.backfill.scratch import scratch_database
 from pipelines.backfill.scripts.spool import Spool
-from pipelines.backfill.scripts.time_column import TimeColumn
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.writer import Writer
 from pipelines.formats.internal import encode_rows
 from pipelines.sources.parts import ConcatenatedPart, SourcePart
 from pipelines.spark import arrow_frames
+from pipelines.tables.time_column import TimeColumn
+from pipelines.tables.writer import Writer
 from pipelines.testing.memory import MemoryQuery
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.differential.every_type import COLUMNS, IDS, ON_SPARK, QUERIES, UDTS, script_of, shown, wide

@@ -11,7 +11,7 @@ import yaml
 from rollforward import Client
 from typer.testing import CliRunner
 
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from ops.cli.main import app
 from ops.dagster.undoing import rewind_pipeline
 from ops.observability.verdict import Health, verdicts
@@ -93,7 +93,7 @@ def test_a_query_that_selects_by_the_clock_is_spared_or_accepted_by_name(shop, p
 
     with pytest.raises(InvalidInput, match="depends on the current time"):
         to_batch = {"batch": 0, "at_ms": None, "dry_run": False, "on_progress": print}
-        rewind_all(shop.registry, shop.settings, shop.name, "recent", **to_batch)
+        recover_all_at(shop.registry, shop.settings, shop.name, "recent", **to_batch)
 
     configure(shop.admin, shop.name, {"cleanup.policy": "compact"})
     assert "compaction may have deleted records" in shop.cli(*undo, "--yes", "--query", "totals").stderr

@@ -6,9 +6,8 @@ import pytest
 from pyspark.sql.streaming import StreamingQuery
 from pyspark.sql.types import StructType
 
-from pipelines.delivery import hadoop
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
-from pipelines.spark import arrow_frames, frames, java, jvm, streams
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.spark import arrow_frames, frames, hadoop, java, jvm, streams
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.task_log import hide_task_failures
 from pipelines.spark.try_eval import try_eval

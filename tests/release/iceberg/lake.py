@@ -1,6 +1,6 @@
 """Two Iceberg catalogs, named `hadoop` and `jdbc`. Their tables are read with pyiceberg, without Spark."""
 
-from pipelines.delivery.iceberg_log import ICEBERG_PACKAGE
+from pipelines.spark_compat import ICEBERG_PACKAGE
 from tests.support.databases import POSTGRES_DRIVER
 
 PACKAGES = [ICEBERG_PACKAGE, POSTGRES_DRIVER]

@@ -4,11 +4,11 @@ import pytest
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.file_log import require_no_skipping
-from pipelines.delivery.iceberg_log import IcebergTable
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.hosting.intercept import intercept_queries
 from pipelines.spark.task_ids import skip_task_ids
+from pipelines.tables.checkpoints import require_no_skipping
+from pipelines.tables.iceberg.log import IcebergLog
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.integration.pipelines.scripts.test_planning import Run
 from tests.release.iceberg.lake import compact_and_expire
@@ -105,7 +105,7 @@ def test_a_replay_with_other_rows_leaves_the_committed_files(
     def run_as_in_a_new_jvm(number):
         skip_task_ids(context, first_id - skip_task_ids(context, 0))
         if is_protected:
-            IcebergTable(session, table, {}).use_new_file_names()
+            IcebergLog(session, table, {}).use_new_file_names()
         writer = DataStreamWriter(world.numbers.selectExpr(f"n + {number} AS n")).trigger(availableNow=True)
         writer.toTable(table, checkpointLocation=str(checkpoint)).awaitTermination()
 

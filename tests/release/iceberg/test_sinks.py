@@ -10,10 +10,10 @@ from structlog.testing import capture_logs
 
 from pipelines.backfill.scripts.appends import append_of
 from pipelines.backfill.scripts.trace import NotInPlace
-from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.stage import identity_of
-from pipelines.delivery.writer import Writer
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.owner import identity_of
+from pipelines.tables.writer import Writer
 from statestore import failpoints
 from tests.release.iceberg.lake import commit_as, compact, compact_and_expire
 from tests.support.sinks import NUMBERS, delivery, numbers

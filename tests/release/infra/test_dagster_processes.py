@@ -8,7 +8,7 @@ import pytest
 
 from infra import process
 from infra.dagster import DAEMON, START_PAGE, WEBSERVER, Dagster
-from ops.dagster.reload import ask_graphql, reload_definitions
+from ops.actions.dagster_reload import ask_graphql, reload_definitions
 from tests import ROOT
 from tests.support.waiting import await_
 

@@ -88,7 +88,7 @@ results = {
 }
 print(json.dumps({name: each.collect() for name, each in results.items()}))
 """
-KILLS = {"merge": "reload.sent", "totals": "reload.sent", "unique": "backfill.corrected"}
+KILLS = {"merge": "sink-backfill.sent", "totals": "sink-backfill.sent", "unique": "backfill.corrected"}
 
 
 class Shop(ScriptWorld):

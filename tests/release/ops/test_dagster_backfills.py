@@ -11,7 +11,7 @@ import pytest
 from deltalake import DeltaTable
 
 from docs.tools.dagster_pages import Dagster, browser_page
-from ops.dagster.reload import ask_graphql
+from ops.actions.dagster_reload import ask_graphql
 from ops.demo.flights import load_flights, load_tables, records
 from tests.support.delivery.delta_reader import read_delta
 from tests.support.feed import create_topic, read_topic

@@ -1,6 +1,6 @@
 """What the user's Dagster shows, read through the API of its pages."""
 
-from ops.dagster.reload import ask_graphql
+from ops.actions.dagster_reload import ask_graphql
 
 _RUNS = "{ runsOrError { ... on Runs { results { jobName status creationTime tags { key value } } } } }"
 _ASSETS = "{ assetNodes { assetKey { path } dependencyKeys { path } } }"

@@ -17,7 +17,7 @@ from ops.demo.flights import load_flights
 from pipelines.metastore.database import NEWEST
 from tests.release.upgrade.released_layout import ReleasedLayout
 from tests.support.needs import require_program
-from tests.support.upgrade.installation import FIFTH_RELEASE, SIXTH_RELEASE
+from tests.support.upgrade.installation import FIFTH_RELEASE, SEVENTH_RELEASE, SIXTH_RELEASE
 from tests.support.upgrade.topics import Topics
 from tests.support.waiting import await_
 
@@ -28,6 +28,7 @@ CHECKPOINT_MARKER = "checkpoints/days/_rollforward/checkpoint"
 RELEASES = [
     SimpleNamespace(version="0.5.0", commit=FIFTH_RELEASE, database="0012"),
     SimpleNamespace(version="0.6.0", commit=SIXTH_RELEASE, database="0016"),
+    SimpleNamespace(version="0.7.0", commit=SEVENTH_RELEASE, database="0019"),
 ]
 
 

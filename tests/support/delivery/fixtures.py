@@ -3,7 +3,7 @@ from contextlib import closing
 import pytest
 
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.stage import identity_of
+from pipelines.tables.owner import identity_of
 from statestore import failpoints
 from tests.support.chains import Killed
 from tests.support.databases import MARIADB_DRIVER, MYSQL_DRIVER, POSTGRES_DRIVER, MariaDb, MySql, Postgres

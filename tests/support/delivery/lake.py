@@ -9,10 +9,10 @@ import pyarrow.dataset as ds
 import pyarrow.parquet as pq
 import pytest
 
-from pipelines.delivery.lake.sink import LakeSink
-from pipelines.delivery.lake.support import why_spark_writes
+from pipelines.delivery.arrow_sink import ArrowSink
 from pipelines.spark.arrow_frames import table_of
 from pipelines.spark_compat import LINE
+from pipelines.tables.arrow.support import why_spark_writes
 from tests.support.sinks import delivery
 
 ROWS = 12
@@ -82,7 +82,7 @@ def arrow_sink(session, schema, writer):
     if writer.format == "delta" and LINE >= (4, 3):
         pytest.skip("Spark 4.3 has another version of Delta, which keeps Spark's writer")
     assert not (reason := why_spark_writes(session, schema, writer)), reason
-    return LakeSink(session, schema, writer, "p/q", NoStockWriter())
+    return ArrowSink(session, schema, writer, "p/q", NoStockWriter())
 
 
 def write_both(session, folder, writer, columns, watermark="", count=ROWS):

@@ -7,8 +7,8 @@ import psutil
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
 
-from pipelines.reads.script_results import committed_files
 from pipelines.script_runtime.arrow_batches.query import Thresholds
+from pipelines.tables.files.local import committed_files
 from statestore.failpoints import arm
 
 KINDS = ("parquet", "delta")

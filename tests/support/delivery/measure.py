@@ -16,8 +16,8 @@ from ops.machine.environment import script_jars, with_spark
 from pipelines.config.settings import Settings
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.stage import identity_of
-from pipelines.delivery.writer import Writer
+from pipelines.tables.owner import identity_of
+from pipelines.tables.writer import Writer
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_session import start_script_session
 from tests.support.sinks import NUMBERS, delivery

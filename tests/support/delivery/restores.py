@@ -7,17 +7,18 @@ from dataclasses import replace
 import pyarrow as pa
 from pyspark.sql.types import LongType, StructType
 
-from pipelines.backfill.scripts.appends import Append
-from pipelines.backfill.scripts.delta import DeltaSink
-from pipelines.backfill.scripts.files import FileSink
-from pipelines.backfill.scripts.slices import Slice
-from pipelines.backfill.scripts.time_column import TIMESTAMP, TimeColumn
-from pipelines.delivery.restore.marks import RESTORES, mark_sink, restorable_target
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.stage import identity_of
-from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.spark.arrow_frames import arrow_schema
+from pipelines.tables.base import TableSpec
+from pipelines.tables.delta.log import DeltaLog
+from pipelines.tables.delta.replace import DeltaReplace
+from pipelines.tables.files.replace import FileReplace
+from pipelines.tables.marks import mark_sink, restorable_sink
+from pipelines.tables.owner import Owner, identity_of
+from pipelines.tables.slices import Slice
+from pipelines.tables.time_column import TIMESTAMP, TimeColumn
+from pipelines.tables.writer import Writer
 from tests.support.sinks import delivery, numbers
 
 WEEK_S = 7 * 86_400
@@ -54,10 +55,10 @@ class EngineSink:
     def backfill(self, *some):
         """Replace the rows 6 to 11."""
         if self.writer.format == "delta":
-            sink = DeltaSink(self.session, self.path, "p/q", [self.identity], {})
+            sink = DeltaReplace(DeltaLog(self.session, path=self.path), Owner("p/q", [self.identity]), {})
         else:
-            append = Append(self.writer.format, {}, None, self.writer.partition_by)
-            sink = FileSink(self.session, self.path, append, keeps_ids=bool(self.checkpoint), retention_s=WEEK_S)
+            append = TableSpec(self.writer.format, {}, None, self.writer.partition_by)
+            sink = FileReplace(self.session, self.path, append, keeps_ids=bool(self.checkpoint), retention_s=WEEK_S)
         with jvm.active(self.session):
             sink.replace(self.frame(*some), SECOND_HOUR)
 
@@ -67,8 +68,7 @@ class EngineSink:
         )
 
     def _restorable(self):
-        log, folder = restorable_target(self.session, self.writer)
-        return RESTORES[log](self.session, folder)
+        return restorable_sink(self.session, self.writer).restorable()
 
     def check(self, mark):
         return self._restorable().check(mark, "p/q", self.checkpoint)

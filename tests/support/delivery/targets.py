@@ -13,8 +13,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyspark.sql import functions as F
 
-from pipelines.delivery.ledger import COLUMNS
-from pipelines.delivery.stage import identity_of
+from pipelines.tables.ledger import COLUMNS
+from pipelines.tables.owner import identity_of
 from statestore.config import KafkaConfig
 from statestore.kafka.admin import Admin
 from statestore.kafka.groups import GroupOffsets

@@ -26,9 +26,8 @@ from ops.scripts.deploy import register_script
 from ops.scripts.spark_state import import_state
 from pipelines.admin.export_point import export_point
 from pipelines.admin.replay import replay
-from pipelines.admin.restore import QueryRestore
+from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.admin.stages import abort_open
-from pipelines.delivery.hadoop import Folder
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
 from pipelines.metastore.deploy import deployed_stages, log_of
@@ -51,6 +50,7 @@ from pipelines.scripts.deployment.definition import STATE, Inspection, Request, 
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
+from pipelines.spark.hadoop import Folder
 from pipelines.spark.session import SparkStart
 from statestore import failpoints
 from statestore.kafka.admin import Admin
@@ -303,7 +303,7 @@ class OnRollforward(OnSpark):
         """Take the query back, and leave its sink as it is."""
         self.stop()
         abort_open(self.stages(), self.settings)
-        query = QueryRestore(self.stages(), self.settings, self.registry, removes_rows=False)
+        query = EngineRewind(self.stages(), self.settings, self.registry, removes_rows=False)
         query.check(point)
         query.apply(point)
 

@@ -12,11 +12,11 @@ from collections import Counter
 import pyarrow as pa
 from pyspark.sql import functions as F
 
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
+from pipelines.checkpoint.export import LastBatch, NewCheckpoint
+from pipelines.checkpoint.files import CheckpointFiles
 from pipelines.scripts.compiler.watermark_clock import USED, WATERMARK
 from pipelines.scripts.spark_state.export import QueryExport
 from pipelines.scripts.spark_state.exportable import why_not_exportable
-from pipelines.scripts.spark_state.new_checkpoint import LastBatch, NewCheckpoint
 from pipelines.scripts.spark_state.rewriter import FAMILY, KEY, VALUE, read_raw_rows
 from pipelines.testing.memory import MemoryQuery
 from tests.support.pyspark_jobs.imports import ROCKSDB, continued, imported

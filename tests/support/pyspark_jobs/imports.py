@@ -9,8 +9,8 @@ from collections import Counter
 from dataclasses import replace
 from functools import partial
 
+from pipelines.checkpoint.files import CheckpointFiles
 from pipelines.operators.rerouting.tasks import NewTasks
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
 from pipelines.scripts.spark_state.query import QueryImport
 from pipelines.testing.memory import MemoryQuery
 from tests.support.pyspark_jobs.oracle import _PROVIDER, _ROCKSDB, _restored, compiled, on_spark, results, started

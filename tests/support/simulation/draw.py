@@ -38,7 +38,7 @@ SCOPE = {
     "pipelines/driver/triggers.py": "",
     # Delivery.
     "pipelines/delivery/stage.py": "",
-    "pipelines/delivery/file_log.py": "last_written sink_target require_no_skipping",
+    "pipelines/tables/files/log.py": "",
     "pipelines/admin/undelivered.py": "",
     # Rescale.
     "pipelines/admin/rescale.py": "to_json",

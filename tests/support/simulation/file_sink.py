@@ -3,10 +3,10 @@
 import json
 from types import SimpleNamespace
 
-from pipelines.delivery import file_log
 from pipelines.delivery.base import sink_failed
-from pipelines.delivery.lake.logs import FileAppends
 from pipelines.delivery.rows import result_rows
+from pipelines.tables.files import log as file_log
+from pipelines.tables.files.arrow_commits import FileAppends
 from statestore.objects.base import ObjectMissing
 from tests.support.simulation.scheduler import SCHEDULER
 
@@ -14,7 +14,7 @@ _LOG = "_spark_metadata/"
 
 
 class _Folder:
-    """`pipelines.delivery.hadoop.Folder`."""
+    """`pipelines.spark.hadoop.Folder`."""
 
     url = status = staticmethod(str)
 
@@ -76,7 +76,8 @@ class _Java:
 
 def appends(objects, faults, owner):
     file_log.Folder = lambda *_: _Folder(objects, faults)
-    return FileAppends(_Java(objects, faults), SimpleNamespace(options={"path": ""}), owner)
+    log = file_log.FileLog(_Java(objects, faults), "")
+    return FileAppends(lambda: log, owner)
 
 
 class FileSink:

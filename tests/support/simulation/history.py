@@ -9,7 +9,7 @@ from functools import partial
 
 import structlog
 
-from pipelines.admin import restore
+from pipelines.admin import rewind_engine as restore
 from pipelines.delivery.sql import parquet
 from pipelines.delivery.stage import DELIVERY
 from pipelines.metastore.statement import start_pipeline

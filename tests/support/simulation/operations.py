@@ -8,9 +8,9 @@ from functools import partial
 from ops.actions import generation as generation_steps
 from ops.actions.rescale import RescalePlan, rescale
 from pipelines.admin import generation
+from pipelines.admin.recover_at import recover_at
 from pipelines.admin.reset import Target, reset
-from pipelines.admin.restore import QueryRestore
-from pipelines.admin.rewind import rewind
+from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.admin.stages import abort_open
 from pipelines.metastore.deploy import deployed_chains, deployed_stages
 from pipelines.metastore.statement import start_pipeline, stop_pipeline
@@ -140,7 +140,7 @@ class Operator:
         if batches := [batch for batch in results.triggers_at if batch >= results.floor]:
             results.going_to, results.is_reset = SCHEDULER.random.choice(batches[-3:]), False
             try:
-                rewind(self._chain[0], settings, self._metastore, batch=results.going_to, at_ms=None)
+                recover_at(self._chain[0], settings, self._metastore, batch=results.going_to, at_ms=None)
                 require(results.going_to is None, "a rewind has returned without committing")
             except InvalidInput as error:
                 require(self._history.may_lack_past, f"a rewind was rejected: {error}")
@@ -155,7 +155,7 @@ class Operator:
             results = self._history.results
             results.going_to, results.is_reset = self._point.batch, False
             try:
-                done = QueryRestore(self._chain, settings, self._metastore, removes_rows=False).apply(self._point)
+                done = EngineRewind(self._chain, settings, self._metastore, removes_rows=False).apply(self._point)
                 require(results.going_to is None or done.as_batch is None, "a restore has returned without committing")
                 self.done["restore that has committed"] += 1
             except InvalidInput as error:
@@ -173,7 +173,7 @@ class Operator:
         point = points.read(SCHEDULER.random.choice(entries))
         is_before_reset = max(point.batch, 0) < results.floor
         try:
-            QueryRestore(self._chain, settings, self._metastore, removes_rows=False).check(point)
+            EngineRewind(self._chain, settings, self._metastore, removes_rows=False).check(point)
         except InvalidInput as error:
             require(is_before_reset or self._history.faults.has_damaged, f"a restore was rejected: {error}")
             return None

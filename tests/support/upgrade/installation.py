@@ -25,6 +25,7 @@ THIRD_RELEASE = "d46fe9da"  # 0.3.0
 FOURTH_RELEASE = "4f96e3bb"  # 0.4.0
 FIFTH_RELEASE = "1ad93fe9"  # 0.5.0
 SIXTH_RELEASE = "2daf8d8b"  # 0.6.0
+SEVENTH_RELEASE = "76fae6d5"  # 0.7.0
 HERE = Path(__file__).resolve().parent
 REPOSITORY = ROOT
 TIMEOUT_S = 900

@@ -28,6 +28,7 @@ from tests.support.upgrade.installation import (
     FOURTH_RELEASE,
     HERE,
     SECOND_RELEASE,
+    SEVENTH_RELEASE,
     SIXTH_RELEASE,
     THIRD_RELEASE,
     Installation,
@@ -190,6 +191,7 @@ if __name__ == "__main__":
         FOURTH_RELEASE: partial(write_public_names, FOURTH_RELEASE),
         FIFTH_RELEASE: partial(write_public_names, FIFTH_RELEASE),
         SIXTH_RELEASE: write_sixth_release,
+        SEVENTH_RELEASE: partial(write_public_names, SEVENTH_RELEASE),
     }
     for commit in sys.argv[1:] or writers:
         writers[commit]()

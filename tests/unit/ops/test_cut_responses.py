@@ -7,7 +7,7 @@ import pytest
 
 from infra import ports
 from infra.dagster import Dagster
-from ops.dagster.reload import reload_definitions
+from ops.actions.dagster_reload import reload_definitions
 from ops.observability.top import scrape
 
 

@@ -16,7 +16,7 @@ from ops.observability.report_text import report_text, timeline
 from ops.observability.verdict import Health, State, Verdict, letters_cause, verdicts
 from ops.scripts.deploy import _is_healthy
 from pipelines.config.secrets import Secrets
-from pipelines.delivery.base import Delivery, sink_failed
+from pipelines.delivery.base import sink_failed
 from pipelines.driver.heartbeat import Heartbeat
 from pipelines.host.error_record import ErrorRecord, Frame
 from pipelines.metastore.command import put
@@ -25,6 +25,7 @@ from pipelines.metastore.revisions import with_history
 from pipelines.metastore.validate import PIPELINE
 from pipelines.script_runtime.hosting.failures import query_failure
 from pipelines.spark.root_cause import record_of
+from pipelines.tables.batch import Delivery
 from statestore.errors import Unavailable
 from tests.support.ops.dagster_world import living_driver, world
 from tests.support.ops.status_views import page_html, views

@@ -6,7 +6,7 @@ import pytest
 
 from ops.undo import rewind
 from ops.undo.plan import QueryPlan, Request, RewindPlan
-from pipelines.delivery.restore.plan import Effect, SinkPlan
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import STOP, RestorePoint
 

@@ -10,7 +10,8 @@ from ops.undo.outlook import script_outlooks
 from pipelines.config.settings import Settings
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import definition_of
-from pipelines.plan.replay import Cause, JoinedTable, ReplayVerdict
+from pipelines.plan.refs import TableRef
+from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.scripts.deployment.definition import SPARK, Inspection, QueryRecord, Script
 
 LAKE = "file:///lake/orders"
@@ -43,8 +44,8 @@ def outlook(*queries, others=(), idempotent=(), unsafe=None, **settings):
         (query("q", Cause.INITIAL_STATE), "removes the rows", ""),
         (query("q", Cause.CLOCK), "needs --allow-differences", "--allow-differences shop.q, because which rows"),
         (query("q", Cause.RATE_LIMIT), "removes the rows, with limits", "if maxOffsetsPerTrigger"),
-        (query(joins=(JoinedTable("file:///rates", True),)), "removes the rows, with limits", "file:///rates has"),
-        (query(joins=(JoinedTable(LAKE, True),)), "needs --allow-differences", "joins this one's sink"),
+        (query(joins=(TableRef("file:///rates", True),)), "removes the rows, with limits", "file:///rates has"),
+        (query(joins=(TableRef(LAKE, True),)), "needs --allow-differences", "joins this one's sink"),
         (query(rewind_obstacle="it keeps state"), "not possible", "because it keeps state"),
         (query(starts_afresh=True), "not possible", "because the script keeps no checkpoint"),
         (function(), "needs --allow-repeats", ""),
@@ -64,7 +65,7 @@ def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
 
 
 def test_the_queries_of_other_pipelines_count():
-    reader, joiner = query("r", sources=(("table", LAKE),)), query("j", joins=(JoinedTable(f"{LAKE}/day=1"),))
+    reader, joiner = query("r", sources=(("table", LAKE),)), query("j", joins=(TableRef(f"{LAKE}/day=1"),))
     assert "its sink is the source of silver.r" == outlook(query(), others=[pipeline("silver", reader)]).obstacle
     assert "its sink is also written by shop.w" == outlook(query(), query("w", outputs=(LAKE,))).obstacle
     assert ["--allow-differences gold.j"] == outlook(query(), others=[pipeline("gold", joiner)]).to_json()["needs"]
@@ -87,7 +88,7 @@ def test_a_query_of_an_earlier_release_may_join_any_table(backfill, state, may_j
 
 def test_the_rewound_script_is_judged_again_whatever_an_earlier_release_has_stored():
     old = pipeline("shop", query("j", replay={}), query("k", replay={}, backfill={"needs_current_tables": True}))
-    verdicts = {"j": ReplayVerdict(joins=(JoinedTable(LAKE),)), "k": ReplayVerdict(joins=(JoinedTable(""),))}
+    verdicts = {"j": ReplayVerdict(joins=(TableRef(LAKE),)), "k": ReplayVerdict(joins=(TableRef(""),))}
     script = SimpleNamespace(row=old, call=lambda name, _function: verdicts[name])
     assert ["shop.j"] == [each.query for each in of_joiners([with_verdicts(script)], LAKE)]
 

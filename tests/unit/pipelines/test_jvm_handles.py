@@ -15,21 +15,23 @@ HANDLE = re.compile(
 PACKAGES = ("pipelines/spark/", "pipelines/scripts/compiler/catalyst/")
 # Each with what it wraps.
 ADAPTERS = {
-    "pipelines/backfill/scripts/delta.py": "Delta's overwrites",
-    "pipelines/compare/set_up.py": "a script's calls through Py4J",
-    "pipelines/delivery/delta_log.py": "Delta's log",
-    "pipelines/delivery/file_log.py": "the file sink's log",
-    "pipelines/delivery/hadoop.py": "Hadoop's file systems, and the locations of tables",
-    "pipelines/delivery/iceberg_log.py": "Iceberg's tables",
-    "pipelines/delivery/lake/logs.py": "Delta's appends",
-    "pipelines/delivery/restore/delta.py": "Delta's snapshots",
     "pipelines/delivery/stock_query.py": "MemoryStream",
     "pipelines/delivery/writes/capture.py": "DataFrameWriter",
-    "pipelines/delivery/writes/jdbc_connection.py": "JDBC",
-    "pipelines/delivery/writes/stamps.py": "the Catalyst plan of a write",
     "pipelines/script_runtime/arrow_batches/hooks.py": "a streaming query's optimizer and sink",
     "pipelines/script_runtime/hosting/intercept.py": "DataStreamWriter",
     "pipelines/scripts/spark_state/rewriter.py": "StateRewriter",
+    "pipelines/tables/calls/methods.py": "a script's calls that change a table",
+    "pipelines/tables/calls/set_up.py": "a script's calls through Py4J",
+    "pipelines/tables/calls/statements.py": "the plans of a script's SQL",
+    "pipelines/tables/catalog.py": "the locations of tables",
+    "pipelines/tables/delta/arrow_commits.py": "Delta's appends",
+    "pipelines/tables/delta/log.py": "Delta's log",
+    "pipelines/tables/delta/replace.py": "Delta's overwrites",
+    "pipelines/tables/delta/restore.py": "Delta's snapshots",
+    "pipelines/tables/files/log.py": "the file sink's log",
+    "pipelines/tables/iceberg/log.py": "Iceberg's tables",
+    "pipelines/tables/jdbc/connection.py": "JDBC",
+    "pipelines/tables/writes/stamps.py": "the Catalyst plan of a write",
 }
 
 

@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from pipelines.delivery.sink_entries import Entries, content_of, rewritten
+from pipelines.tables.files.entries import Entries, content_of, rewritten
 from statestore.errors import InvalidInput
 
 

@@ -8,6 +8,7 @@ from tests.support.upgrade.installation import (
     FOURTH_RELEASE,
     REPOSITORY,
     SECOND_RELEASE,
+    SEVENTH_RELEASE,
     SIXTH_RELEASE,
     THIRD_RELEASE,
 )
@@ -25,6 +26,7 @@ RELEASED = {
     FOURTH_RELEASE: parse((GOLDEN / f"public_names_{FOURTH_RELEASE}.txt").read_text()),
     FIFTH_RELEASE: parse((GOLDEN / f"public_names_{FIFTH_RELEASE}.txt").read_text()),
     SIXTH_RELEASE: parse((GOLDEN / f"public_names_{SIXTH_RELEASE}.txt").read_text()),
+    SEVENTH_RELEASE: parse((GOLDEN / f"public_names_{SEVENTH_RELEASE}.txt").read_text()),
 }
 
 

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
 from typing import Any
 
-from py4j.java_gateway import JavaClass
-from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.spark.frames import analyzed as analyzed
 from pipelines.spark.java import items as items
-from pipelines.spark_compat import added_arguments
+from pipelines.spark.scala import is_instance as is_instance
+from pipelines.spark.scala import java_class as java_class
+from pipelines.spark.scala import option as option
+from pipelines.spark.scala import seq as seq
+from pipelines.spark.scala import session_state as session_state
+from pipelines.spark.scala import sql_class as sql_class
+from pipelines.spark.scala import sql_object as sql_object
+from pipelines.spark.scala import substitution as substitution
 
 Plan = Any
 Expression = Any
 Attribute = Any
 
-_SQL = "org.apache.spark.sql."
 _DELAY = "spark.watermarkDelayMs"
 
 
@@ -28,34 +31,6 @@ class Unsupported(Exception):
 
     The message completes "it runs on Spark because ...".
     """
-
-
-@cache
-def _class(gateway: Any, name: str) -> Any:
-    return JavaClass(name, gateway._gateway_client)
-
-
-@cache
-def _object(gateway: Any, name: str) -> Any:
-    return getattr(_class(gateway, f"{name}$"), "MODULE$")
-
-
-def java_class(name: str) -> Any:
-    """The JVM's class with this qualified name."""
-    return _class(SparkContext._gateway, name)
-
-
-def sql_class(name: str) -> Any:
-    """A class below `org.apache.spark.sql`. Call it to construct, with the arguments that it takes in Spark 4.2."""
-    found = java_class(_SQL + name)
-    if added := added_arguments(name):
-        return lambda *arguments: found(*arguments, *added)
-    return found
-
-
-def sql_object(name: str) -> Any:
-    """A Scala object below `org.apache.spark.sql`."""
-    return _object(SparkContext._gateway, _SQL + name)
 
 
 def logical(name: str, *arguments: Any) -> Plan:
@@ -80,39 +55,9 @@ def frame_of(session: SparkSession, plan: Plan) -> DataFrame:
     return DataFrame(sql_object("classic.Dataset").ofRows(session._jsparkSession, plan), session)
 
 
-def session_state(session: SparkSession) -> Any:
-    """Catalyst's parser, optimizer, planner and settings for this session."""
-    return session._jsparkSession.sessionState()
-
-
-def seq(values: Iterable[Any] = ()) -> Any:
-    """Convert Python items to a Scala `Seq`."""
-    listed = list(values)
-    if not listed:
-        return _object(SparkContext._gateway, "scala.collection.immutable.Nil")
-    return java_class("org.apache.spark.api.python.PythonUtils").toSeq(listed)
-
-
-def substitution(pairs: Mapping[Any, Any]) -> Any:
-    """A Scala map. It is a partial function, so `transform` takes it as a rule without calling back into Python."""
-    return java_class("org.apache.spark.api.python.PythonUtils").toScalaMap(dict(pairs))
-
-
-def option(value: Any = None) -> Any:
-    """Convert a value or None to a Scala `Option`."""
-    if value is None:
-        return _object(SparkContext._gateway, "scala.None")
-    return java_class("scala.Some")(value)
-
-
 def kind(node: Any) -> str:
     """The class name of a plan or expression. Physical nodes have no `Exec` at the end."""
     return str(node.nodeName())
-
-
-def is_instance(node: Any, name: str) -> bool:
-    """Whether a JVM object is an instance of the named class below `org.apache.spark.sql`."""
-    return bool(java_class(_SQL + name)._java_lang_class.isInstance(node))
 
 
 def identity(attribute: Attribute) -> int:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame
 
-from pipelines.delivery.writer import Writer
 from pipelines.engine.program import ArrowSegment
 from pipelines.operators.columns import escaped_name
 from pipelines.scripts.compiler.catalyst import jvm, wire
@@ -16,6 +15,7 @@ from pipelines.scripts.compiler.catalyst.jvm import Plan, Unsupported
 from pipelines.scripts.compiler.catalyst.nodes import Node, Source
 from pipelines.scripts.compiler.kafka_columns import SinkColumns
 from pipelines.scripts.compiler.kafka_options import SERVERS
+from pipelines.tables.writer import Writer
 
 _SINK_TYPES = {
     "key": ("string", "binary"),

@@ -8,6 +8,7 @@ from typing import Any
 
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
+from pipelines.tables.sources import has_versions, is_fixed_version
 
 # Leaves whose rows are part of the script, or of another leaf.
 _IN_CODE = {"LocalRelation", "LogicalRDD", "OneRowRelation", "Range", "CTERelationRef"}
@@ -17,10 +18,13 @@ _PATHS_MAX = 20
 
 @dataclass(frozen=True)
 class StaticTable:
-    """One static side. `paths` may be globs, and are empty if it has no files. `delta_log` is the JVM's `DeltaLog`."""
+    """One static side. `paths` may be globs, and are empty if it has no files.
+
+    versions: the JVM's index of its files, if it is a table with versions.
+    """
 
     paths: tuple[str, ...] = ()
-    delta_log: Any = None
+    versions: Any = None
 
 
 def static_tables(plan: Plan) -> list[StaticTable]:
@@ -64,7 +68,6 @@ def _files_of(index: Any) -> StaticTable | None:
     if len(paths) > _PATHS_MAX:
         paths = [f"{each.rpartition('/')[0]}/*" for each in paths]
     paths = tuple(dict.fromkeys(paths))
-    # Delta's classes are in the script's own class loader.
-    if index.getClass().getSimpleName() != "TahoeLogFileIndex":
+    if not has_versions(index):
         return StaticTable(paths)
-    return None if index.isTimeTravelQuery() else StaticTable(paths, index.deltaLog())
+    return None if is_fixed_version(index) else StaticTable(paths, index)

@@ -8,7 +8,7 @@ import pytest
 
 from ops.actions.archive import source_topics
 from ops.actions.backfill import periods_of
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from ops.actions.recovery_plans import plans_of
 from ops.actions.reset import reset_all
 from ops.actions.verification import verify_pipeline
@@ -116,7 +116,7 @@ def test_a_reset_leaves_a_scripts_sink_topic_as_it_is(settings, unique, monkeypa
 @pytest.mark.full
 def test_a_rewind_restores_the_stores_notes_and_offsets_of_all_stages(world):
     world.release_stores()
-    (done,) = rewind_all(
+    (done,) = recover_all_at(
         world.registry, world.settings, world.name, None, batch=0, at_ms=None, dry_run=False, on_progress=quiet
     )
     assert (0, 2, 3) == (done.batch, done.as_batch, done.offsets_again)

@@ -14,7 +14,8 @@ import pytest
 from ops.actions.past import require_stopped
 from pipelines.admin import clone as clone_module
 from pipelines.admin.clone import clone
-from pipelines.admin.rewind import chosen, one_by_one, require_rewritable, rewind
+from pipelines.admin.past_commit import require_rewritable
+from pipelines.admin.recover_at import chosen, one_by_one, recover_at
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.metastore.embedded import set_desired_state
@@ -185,4 +186,4 @@ def test_validation_comes_before_any_change(two: Written) -> None:
     """A dry run rejects what the real run would: here, a query whose results another one counts."""
     stateless = chosen(two.row, "large", None)[0]
     with pytest.raises(InvalidInput, match="downstream queries would read the results twice"):
-        rewind(stateless, two.settings, two.registry, batch=0, at_ms=None, dry_run=True)
+        recover_at(stateless, two.settings, two.registry, batch=0, at_ms=None, dry_run=True)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from pipelines.admin.restore import QueryRestore
+from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
@@ -50,9 +50,9 @@ def run_to_points(desk, spark=None):
 
 def restore(desk, points, spark=None):
     for name, stages in chains(desk).items():
-        query = QueryRestore(stages, desk.settings, desk.registry, removes_rows=False)
+        query = EngineRewind(stages, desk.settings, desk.registry, removes_rows=False, spark=spark)
         query.check(points[name])
-        query.apply(points[name], spark=spark)
+        query.apply(points[name])
 
 
 class Orders(FlowDesk):

@@ -14,7 +14,7 @@ from pipelines.compare.lineage import Lineage
 from pipelines.compare.read_only import reject_writes
 from pipelines.compare.row_files import read_rows
 from pipelines.compare.stock import run_on_spark
-from pipelines.delivery.writer import Writer
+from pipelines.tables.writer import Writer
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin

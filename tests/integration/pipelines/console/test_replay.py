@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from ops.cli.dead_letters import _source_position
+from pipelines.admin.recover_at import recover_at
 from pipelines.admin.replay import parse_corrections
 from pipelines.admin.reset import EARLIEST, LATEST, Target, reset
-from pipelines.admin.rewind import rewind
 from pipelines.driver.poison_records import replay_without_poison_records
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.plan.sql_plan import sql_plan_of
@@ -71,7 +71,7 @@ def go_back(desk, how):
     """Rewind the only query to its first batch, reset it to an edge of the topic, or deploy it anew."""
     (totals,) = deployed_stages(desk.registry.pipeline(desk.name))
     if how == "rewind":
-        rewind(totals, desk.settings, desk.registry, batch=0, at_ms=None)
+        recover_at(totals, desk.settings, desk.registry, batch=0, at_ms=None)
     elif how == "drop":
         desk.cli("drop", "@")
         desk.deploy(ORDERS + TOTALS)

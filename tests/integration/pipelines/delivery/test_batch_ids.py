@@ -2,10 +2,9 @@
 
 from contextlib import closing
 
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from ops.actions.reset import reset_all
 from pipelines.admin.reset import Target
-from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
 from pipelines.engine.runners import ProgramRunner
 from pipelines.formats.internal import decode_rows
@@ -13,6 +12,7 @@ from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job, drop_pipeline
+from pipelines.tables.batch import SinkFailed
 from tests.support.chains import ChainWorld, services_of, two_stages
 
 
@@ -60,7 +60,7 @@ def test_an_identity_and_a_batch_id_always_name_the_same_rows(settings, unique, 
         sink.failures = 1
         world.run()
         release_stores()
-        rewind_all(
+        recover_all_at(
             registry, world.settings, unique, None, batch=0, at_ms=None, dry_run=False, on_progress=lambda *_: None
         )
         world.run()

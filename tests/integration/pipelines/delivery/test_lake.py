@@ -10,13 +10,13 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql.types import StructType
 
-from pipelines.delivery.base import SinkFailed
-from pipelines.delivery.file_log import FileLog
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.lake import parquet
-from pipelines.delivery.lake.support import why_spark_writes
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.writer import Writer
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.arrow import parquet
+from pipelines.tables.arrow.support import why_spark_writes
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.files.log import FileLog
+from pipelines.tables.writer import Writer
 from statestore import failpoints
 from tests.support.delivery.lake import (
     COLUMNS,

@@ -9,16 +9,17 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.errors import StreamingQueryException
 
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.lake.checkpoint import CheckpointedSink, query_ids
-from pipelines.delivery.lake.parquet import NeedsSparkWriter
-from pipelines.delivery.lake.uploads import uploader_of
-from pipelines.delivery.writer import Writer
+from pipelines.checkpoint.files import query_ids
+from pipelines.delivery.checkpointed_sink import CheckpointedSink
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.planner import Planner
 from pipelines.scripts.compiler.query import NO_STATE
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.arrow.parquet import NeedsSparkWriter
+from pipelines.tables.arrow.uploads import uploader_of
+from pipelines.tables.writer import Writer
 from statestore.config import ObjectsConfig
 from statestore.failpoints import LAKE_CHECKPOINT_POINTS, LAKE_METADATA_POINTS
 from statestore.log.batch_log import Planned, Range

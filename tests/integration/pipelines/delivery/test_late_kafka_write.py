@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from pipelines.delivery.writes import kafka as writes
-from pipelines.delivery.writes.base import Call
+from pipelines.tables.writes.base import Call
 from statestore.config import KafkaConfig
 from statestore.errors import RollforwardError
 from statestore.kafka.producer import TransactionalProducer

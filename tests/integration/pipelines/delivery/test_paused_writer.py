@@ -6,11 +6,11 @@ import psycopg2
 import pyarrow as pa
 import pytest
 
-from pipelines.delivery.ledger import WriteKey
 from pipelines.delivery.sql import postgres as sink
 from pipelines.delivery.sql.target import Changes
 from pipelines.plan.sink import SinkColumn
 from pipelines.plan.types import BIGINT
+from pipelines.tables.ledger import WriteKey
 
 
 @pytest.mark.parametrize("pause", ["before the commit", "inside the copy"])

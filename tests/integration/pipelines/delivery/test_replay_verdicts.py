@@ -9,8 +9,8 @@ from pyspark.sql import functions as F
 from pyspark.sql.streaming.stateful_processor import StatefulProcessor
 
 from pipelines.admin.replay_checks import changed_joins, shape_of
-from pipelines.delivery.writer import Writer
-from pipelines.plan.replay import Cause, JoinedTable
+from pipelines.plan.refs import TableRef
+from pipelines.plan.replay import Cause
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
@@ -18,6 +18,7 @@ from pipelines.scripts.compiler.catalyst.static_tables import static_text
 from pipelines.scripts.compiler.lineage import replay_verdict, with_lineage
 from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
+from pipelines.tables.writer import Writer
 
 RECENT = "timestamp > current_timestamp() - INTERVAL 60 SECONDS"
 
@@ -166,8 +167,8 @@ def test_joined_tables_are_located_and_a_change_of_deltas_rows_is_found(session,
     def joins(frame):
         return replay_verdict(frame, Writer("console"), str).joins
 
-    assert (JoinedTable(f"file://{lake}", True), JoinedTable(f"file://{files}")) == joins(joined)
-    assert (JoinedTable(f"file://{lake}", True),) == joins(in_subquery)
+    assert (TableRef(f"file://{lake}", True), TableRef(f"file://{files}")) == joins(joined)
+    assert (TableRef(f"file://{lake}", True),) == joins(in_subquery)
     assert () == joins(stream(session).join(fixed, "id").join(session.range(3), "id"))
 
     assert "version=0" in static_text(jvm.analyzed(fixed))

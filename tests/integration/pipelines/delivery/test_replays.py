@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.delivery.writes.rows import MaterializedRows
+from pipelines.tables.writes.rows import MaterializedRows
 from tests.support.delivery.targets import Delta, Files, Table, Topic
 from tests.support.sinks import numbers
 

@@ -8,17 +8,19 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from pipelines.delivery import sink_log
-from pipelines.delivery.delta_log import committed_version, delta_table
-from pipelines.delivery.file_log import FileLog
-from pipelines.delivery.restore import delta
 from pipelines.spark.errors import SPARK_ERRORS
+from pipelines.tables.delta import restore as delta
+from pipelines.tables.delta.log import committed_version, existing_log
+from pipelines.tables.files import exchange as sink_log
+from pipelines.tables.files.log import FileLog
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import KEPT_FILE_POINTS, SINK_RESTORE_POINTS
 from tests.support.delivery.restores import EngineSink, SparkSink
 from tests.support.sinks import delivery, numbers
 
-EXCHANGE_POINTS = [f"reload.{each}" for each in ("before-commit", "committed", "in-overwrite", "in-restore", "in-trim")]
+EXCHANGE_POINTS = [
+    f"sink-backfill.{each}" for each in ("before-commit", "committed", "in-overwrite", "in-restore", "in-trim")
+]
 
 
 @pytest.fixture(autouse=True)
@@ -106,11 +108,11 @@ def test_a_killed_restore_of_files_is_finished_and_crosses_backfills(files, kill
     files.write([4], [5, 7], [12])
     mark = files.mark()
     files.write([9, 13])
-    kill_at("reload.before-commit", partial(files.backfill, 6))
+    kill_at("sink-backfill.before-commit", partial(files.backfill, 6))
     files.check(mark)
     with pytest.raises(Unavailable, match="backfill is changing"):
         files.mark()
-    kill_at("reload.committed", partial(files.backfill, 8))
+    kill_at("sink-backfill.committed", partial(files.backfill, 8))
     files.check(mark)
     for number, point in enumerate([*EXCHANGE_POINTS, *KEPT_FILE_POINTS, *SINK_RESTORE_POINTS]):
         if number:
@@ -166,7 +168,7 @@ def test_a_killed_restore_of_delta_commits_once_and_keeps_the_tables_definition(
     assert {"commitInfo", "add", "remove"} == {
         kind for line in newest.read_text().splitlines() for kind in json.loads(line)
     }
-    assert 1 == committed_version(delta_table(table.session, path=table.path), table.identity)
+    assert 1 == committed_version(existing_log(table.session, path=table.path), table.identity)
     table.write([14])
     table.backfill(9)
     assert [5, 9, 14] == table.rows()

@@ -9,13 +9,13 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.errors import StreamingQueryException
 
-from pipelines.admin.restore_sink import function_objection
-from pipelines.delivery.writer import Writer
+from pipelines.admin.rewind_sink import function_objection
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.reads.backlog import BacklogReader
 from pipelines.script_runtime.queries import spark_points
 from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
+from pipelines.tables.writer import Writer
 from statestore import failpoints
 from statestore.errors import InvalidInput, Unavailable
 from statestore.kafka.admin import Admin

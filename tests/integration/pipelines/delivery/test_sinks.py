@@ -10,14 +10,15 @@ import pyarrow as pa
 import pytest
 from pyspark.sql.types import StringType, StructField, StructType
 
-from pipelines.delivery.base import SinkFailed
-from pipelines.delivery.file_log import require_no_skipping
 from pipelines.delivery.guarantees import describe_sink, guarantee_of
-from pipelines.delivery.hadoop import table_format
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.stage import DeliveryRunner, delivery_stage, identity_of
-from pipelines.delivery.writer import Writer
+from pipelines.delivery.stage import DeliveryRunner, delivery_stage
 from pipelines.spark.session import SparkStart
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.catalog import table_format
+from pipelines.tables.checkpoints import require_no_skipping
+from pipelines.tables.owner import identity_of
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.chains import ChainWorld, two_stages
 from tests.support.sinks import NUMBERS, delivery, numbers

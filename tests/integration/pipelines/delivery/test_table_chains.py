@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from pipelines.delivery.writer import Writer
 from pipelines.scripts.compiler.lineage import location_of, target_location, with_lineage
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
+from pipelines.tables.writer import Writer
 from tests.support.table_chains import TableChain, require_chained, writer_of
 
 

@@ -11,9 +11,9 @@ import pytest
 from pyspark.sql import functions as F
 from sqlalchemy import create_engine
 
-from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.once import run_once
+from pipelines.tables.batch import SinkFailed
 from statestore.config import KafkaConfig
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewPartitions
 
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
 from pipelines.driver.triggers import TriggerSchedule
 from pipelines.engine.runners import ProgramRunner
@@ -124,7 +124,7 @@ def test_a_rewind_discards_no_row_that_waits_for_the_sink(world):
             world.services.servers.close()
             world.services = services_of(world.settings, world.name)
             options = {"batch": batch, "at_ms": None, "dry_run": False, "on_progress": lambda *_: None}
-            rewind_all(registry, world.settings, world.name, None, **options)
+            recover_all_at(registry, world.settings, world.name, None, **options)
 
         world.send("a")
         world.run()

@@ -9,7 +9,6 @@ import pytest
 from pyspark.errors import AnalysisException
 from pyspark.sql import functions as F
 
-from pipelines.delivery.writer import Writer
 from pipelines.engine.program import Routing
 from pipelines.operators.base import BatchTime
 from pipelines.reads.plain_values import plain
@@ -17,6 +16,7 @@ from pipelines.reads.script_store import AggregateReader
 from pipelines.scripts.compiler.catalyst import compile_query, jvm, kafka_sources, prepare, segments, wire
 from pipelines.scripts.compiler.query import QueryRequest, RunsOnSpark
 from pipelines.spark_compat import LINE
+from pipelines.tables.writer import Writer
 from pipelines.testing.memory import MemoryQuery
 from statestore.errors import InvalidInput
 from tests.support.pyspark_jobs.oracle import JOBS, compiled, kafka_orders, order, shop_batches, started

@@ -9,7 +9,7 @@ import pytest
 from pipelines.config.names import dead_letter_topic
 from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import DeliveryRunner, delivery_stage
-from pipelines.delivery.writer import Writer
+from pipelines.tables.writer import Writer
 from statestore.errors import Unavailable
 from tests.support.pyspark_jobs.oracle import compiled
 from tests.support.topic_settings import configure

@@ -7,9 +7,9 @@ import pytest
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes import capture
 from pipelines.script_runtime.queries.locations import check_batch_writes, require_shared_query, unshared_notices
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidConfig
 from tests.support.backfill.script_in_memory import MemoryScript, orders
 

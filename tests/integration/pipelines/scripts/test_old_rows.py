@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from ops.actions.replace import current_body
 from ops.scripts import deploy
 from pipelines.admin.export_point import export_point
@@ -268,7 +268,9 @@ def test_a_query_that_was_rewound_into_a_trigger_can_be_replaced(world):
     world.send("a a a a a a")
     world.run()
     world.release_stores()
-    rewind_all(world.registry, world.settings, world.name, None, batch=0, at_ms=None, dry_run=False, on_progress=print)
+    recover_all_at(
+        world.registry, world.settings, world.name, None, batch=0, at_ms=None, dry_run=False, on_progress=print
+    )
     world.check()
     world.deploy_without("b")
     world.discard()

@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 from pipelines.delivery.writes import capture
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.spark_guard import guard_jvm
-from pipelines.spark.statements import statement_changes
+from pipelines.tables.calls.statements import statement_changes
 from tests.support.databases import POSTGRES_DRIVER, Postgres
 from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA_OPTIONS, delta_jars

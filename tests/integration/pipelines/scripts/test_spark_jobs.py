@@ -8,8 +8,8 @@ from pyspark.sql import Row
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StatefulProcessor
 
-from pipelines.delivery.writer import Writer
 from pipelines.engine.data_errors import data_error
+from pipelines.tables.writer import Writer
 from tests.support.pyspark_jobs.oracle import (
     JOBS,
     compiled,

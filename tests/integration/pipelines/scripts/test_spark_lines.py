@@ -9,7 +9,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pyspark
 import pytest
 
-from pipelines.admin.rewind import chosen
+from pipelines.admin.recover_at import chosen
 from pipelines.reads.store_names import find_any_store
 from tests.support.scripts import ScriptWorld
 

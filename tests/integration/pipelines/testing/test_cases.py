@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ops.machine.testing import session
+from ops.machine.small_session import session
 from pipelines.sql import Code
 from pipelines.testing.case import ERROR, STATEMENTS, case_folders, read_folder
 from pipelines.testing.run import run_case

@@ -12,12 +12,12 @@ from unittest.mock import patch
 
 import pytest
 
-from ops.actions.past import rewind_all
+from ops.actions.past import recover_all_at
 from ops.actions.reset import reset_all
 from pipelines.admin import clone as clone_module
 from pipelines.admin.clone import Cloned, clone
+from pipelines.admin.recover_at import recover_at
 from pipelines.admin.reset import EARLIEST, Target, reset
-from pipelines.admin.rewind import rewind
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.driver.batch_log import BatchLogWriter
@@ -198,7 +198,7 @@ def test_a_query_with_several_tasks_is_read_cloned_and_rewound(written: Written,
     assert (3, models[3]) == (newest.batch, written.content(copy_of_newest))
 
     # The rewind to the second batch is committed as the fifth. Earlier batches stay readable.
-    went = rewind(original, written.settings, written.registry, batch=1, at_ms=None)
+    went = recover_at(original, written.settings, written.registry, batch=1, at_ms=None)
     assert (1, 4, 5, 0) == (went.batch, went.as_batch, went.puts, went.deletes)
     assert [*models, models[1]] == [written.content(original, batch) for batch in range(5)]
     assert (4, 2) == (written.log(original).done, written.group_offset(original))
@@ -220,7 +220,7 @@ def test_a_table_aggregation_is_cloned_with_its_rows_contributions(kafka: str, u
     found = [{key: value[8:] for key, value in entries.items()} for entries in tasks]
     assert [{row_of: b"elsewhere"}, {group: b"1", row_of: group}] == found
     with pytest.raises(InvalidInput, match="cannot be rewound"):
-        rewind(written.deployed, written.settings, written.registry, batch=0, at_ms=None)
+        recover_at(written.deployed, written.settings, written.registry, batch=0, at_ms=None)
     written.registry.close()
 
 
@@ -290,12 +290,12 @@ def test_unsafe_clones_and_rewinds_are_rejected(written: Written, unique: str) -
     send(written.kafka, written.source.name, 4)
     written.admin.trim(written.source.name, 0, before=3)
     with pytest.raises(InvalidInput, match="were deleted"):
-        rewind(original, written.settings, written.registry, batch=1, at_ms=None)
+        recover_at(original, written.settings, written.registry, batch=1, at_ms=None)
     # Another query reads the results.
     reader = SQL.replace("CREATE TABLE q", "CREATE TABLE r").format(topic=original.query.output_topic)
     deploy(reader, f"{unique}_reader", written.settings, written.registry)
     with pytest.raises(InvalidInput, match="read the results twice"):
-        rewind(original, written.settings, written.registry, batch=3, at_ms=None)
+        recover_at(original, written.settings, written.registry, batch=3, at_ms=None)
     assert written.models[3] == written.content(original, 3)
 
 
@@ -319,7 +319,7 @@ def test_if_one_query_is_rejected_the_others_are_not_changed(kafka: str, unique:
 
     def go_back() -> object:
         at_ms = int(time.time() * 1000) + 1
-        return rewind_all(
+        return recover_all_at(
             written.registry,
             written.settings,
             unique,
@@ -359,13 +359,13 @@ def test_a_reset_cannot_be_undone_by_a_rewind(written: Written) -> None:
     assert (4, {}) == (done.as_batch, written.content(original))
     for dry_run in (True, False):
         with pytest.raises(InvalidInput, match=r"batch 4 was a reset or a backfill"):
-            rewind(original, written.settings, written.registry, batch=3, at_ms=None, dry_run=dry_run)
+            recover_at(original, written.settings, written.registry, batch=3, at_ms=None, dry_run=dry_run)
     # Batches after the reset are valid targets, and a rewind preserves the earliest allowed batch.
     written.models.append({})
     written.batch({b"k1": b"5"})
     written.batch({b"k1": b"6"})
     assert 4 == present(written.log(original).planned).floor
-    assert 5 == rewind(original, written.settings, written.registry, batch=5, at_ms=None).batch
+    assert 5 == recover_at(original, written.settings, written.registry, batch=5, at_ms=None).batch
     assert (7, 4) == (present(written.log(original).planned).batch, present(written.log(original).planned).floor)
 
 
@@ -377,7 +377,7 @@ def test_no_rewind_or_clone_resumes_from_offsets_that_the_source_has_lost(writte
 
     def require_refused(batch: int) -> None:
         with pytest.raises(InvalidInput, match=r"source topic was truncated.*first=.4."):
-            rewind(original, written.settings, written.registry, batch=batch, at_ms=None, dry_run=True)
+            recover_at(original, written.settings, written.registry, batch=batch, at_ms=None, dry_run=True)
         with pytest.raises(InvalidInput, match=r"source topic was truncated.*first=.4."):
             written.clone(f"{unique}_copy", batch=batch)
 
@@ -389,10 +389,10 @@ def test_no_rewind_or_clone_resumes_from_offsets_that_the_source_has_lost(writte
     require_refused(4)
     cloned, copy = written.clone(f"{unique}_copy", batch=5)
     assert (5, 6) == (cloned.batch, written.group_offset(copy))
-    assert 7 == rewind(original, written.settings, written.registry, batch=5, at_ms=None).as_batch
+    assert 7 == recover_at(original, written.settings, written.registry, batch=5, at_ms=None).as_batch
     # The old offsets stay invalid after a rewind or a reset.
     with pytest.raises(InvalidInput, match="source topic was truncated"):
-        rewind(original, written.settings, written.registry, batch=3, at_ms=None)
+        recover_at(original, written.settings, written.registry, batch=3, at_ms=None)
     assert 8 == reset(original, written.settings, written.registry, Target(edge=EARLIEST), dry_run=False).as_batch
     assert (8, 4) == (present(written.log(original).planned).floor, present(written.log(original).planned).cut)
     with pytest.raises(InvalidInput, match="source topic was truncated"):
@@ -401,11 +401,11 @@ def test_no_rewind_or_clone_resumes_from_offsets_that_the_source_has_lost(writte
 
 def test_a_rewind_cannot_be_undone_before_its_records_are_reprocessed(written: Written) -> None:
     original = written.deployed
-    assert 4 == rewind(original, written.settings, written.registry, batch=1, at_ms=None).as_batch
+    assert 4 == recover_at(original, written.settings, written.registry, batch=1, at_ms=None).as_batch
     with pytest.raises(InvalidInput, match="has not caught up with that batch"):
-        rewind(original, written.settings, written.registry, batch=3, at_ms=None)
+        recover_at(original, written.settings, written.registry, batch=3, at_ms=None)
     # Rewinding further is always allowed.
-    assert 5 == rewind(original, written.settings, written.registry, batch=0, at_ms=None).as_batch
+    assert 5 == recover_at(original, written.settings, written.registry, batch=0, at_ms=None).as_batch
 
 
 def test_a_rewind_whose_producer_fails_aborts_its_own_transaction(
@@ -428,9 +428,9 @@ def test_a_rewind_whose_producer_fails_aborts_its_own_transaction(
     with monkeypatch.context() as patch, pytest.raises(Unavailable, match="nothing was changed"):
         patch.setattr(TransactionalProducer, "send_offsets", lose)
         patch.setattr(TransactionalProducer, "init", noted_init)
-        rewind(original, written.settings, written.registry, batch=1, at_ms=None)
+        recover_at(original, written.settings, written.registry, batch=1, at_ms=None)
     # A new producer's init aborts the transaction, which would otherwise stay open until it expires.
     assert "init" in steps[steps.index("lost") :]
     partitions = original.query.tasks + 1
     assert written.admin.ends(topic, partitions=partitions) == written.admin.stable_ends(topic, partitions=partitions)
-    assert 4 == rewind(original, written.settings, written.registry, batch=1, at_ms=None).as_batch
+    assert 4 == recover_at(original, written.settings, written.registry, batch=1, at_ms=None).as_batch

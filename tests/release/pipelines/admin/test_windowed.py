@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 from ops.cli.past import time_ms
-from pipelines.admin.rewind import rewind
+from pipelines.admin.recover_at import recover_at
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.operators.aggregate.state_codec import StateCodec
 from pipelines.reads.as_of import PastReader, past_version
@@ -137,10 +137,10 @@ def test_clone_and_rewind_of_a_windowed_query_restore_its_stream_time(windows: W
     _, copy = windows.clone(f"{unique}_first", batch=0)
     assert (windows.cells[0], windows.orders[0]) == (windows.read(copy), windows.standing(copy))
 
-    looked = rewind(original, windows.settings, windows.registry, batch=2, at_ms=None, dry_run=True)
+    looked = recover_at(original, windows.settings, windows.registry, batch=2, at_ms=None, dry_run=True)
     assert (2, None, 2) == (looked.batch, looked.as_batch, looked.offsets_again)
     assert windows.orders[4] == windows.standing(original)
-    went = rewind(original, windows.settings, windows.registry, batch=2, at_ms=None)
+    went = recover_at(original, windows.settings, windows.registry, batch=2, at_ms=None)
     assert (2, 5, 2) == (went.batch, went.as_batch, went.offsets_again)
     windows.note(windows.cells[2], windows.orders[2])
     assert windows.orders[2] == windows.standing(original)

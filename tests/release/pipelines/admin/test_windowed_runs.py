@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from pipelines.admin.clone import clone
-from pipelines.admin.rewind import rewind
+from pipelines.admin.recover_at import recover_at
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, deployed_stages
 from pipelines.plan import EVERY_RECORD
@@ -65,7 +65,7 @@ def test_windows_and_per_record_results_are_recomputed(
     settings = settings.model_copy(update={"max_records_per_batch": 250})
     assert 3 == len(clone(row, f"{unique}_copy", settings, pipeline.registry, batch=None, at_ms=then))
     for one in deployed:
-        assert rewind(one, settings, pipeline.registry, batch=None, at_ms=then).offsets_again > 0
+        assert recover_at(one, settings, pipeline.registry, batch=None, at_ms=then).offsets_again > 0
     feed.send(100)
     pipeline.settings = settings
     assert 0 == pipeline.run_until_end(900)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from infra.dagster import Dagster
-from ops.dagster.reload import ask_graphql
+from ops.actions.dagster_reload import ask_graphql
 from ops.local_stack.start import DAGSTER_MODULE, dagster_yaml, stack_environment
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import execute

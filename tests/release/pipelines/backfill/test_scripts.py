@@ -189,9 +189,9 @@ def test_late_flights_reach_delta_files_and_kafka_through_a_kill(flights):
     world.feed(rows[:1].assign(miles=0))
     world.feed(rows[rows["id"] % 10 == 0])
     counted = world.backfill("hourly", dry_run=True)
-    arm(world.points, "reload.before-commit")
+    arm(world.points, "sink-backfill.before-commit")
     assert world.backfill("hourly") == counted
-    assert counted["added"] and counted["removed"] and not is_armed(world.points, "reload.before-commit")
+    assert counted["added"] and counted["removed"] and not is_armed(world.points, "sink-backfill.before-commit")
     version, again = DeltaTable(world.folder / "hourly").version(), world.backfill("hourly")
     assert (again["equal"], DeltaTable(world.folder / "hourly").version()) == (again["keys"], version)
     assert world.backfill("hourly_files")["removed"] == counted["removed"]
@@ -249,9 +249,9 @@ def test_kills_while_spark_writes_files_lose_and_repeat_no_row(flights):
     world.start("bug", "--time-column", "ts")
     world.feed(rows[:0])
     world.start("fixed", "--replace")
-    for day, point in enumerate(("reload.held", "reload.committed", "reload.in-trim")):
+    for day, point in enumerate(("sink-backfill.held", "sink-backfill.committed", "sink-backfill.in-trim")):
         world.produce(rows[-400 + 100 * day : -300 + 100 * day])
-        arm(world.points, point, passes=int(point == "reload.held"))
+        arm(world.points, point, passes=int(point == "sink-backfill.held"))
         world.backfill("files", (day, day + 1))
         assert not is_armed(world.points, point)
     world.feed(rows[-100:])

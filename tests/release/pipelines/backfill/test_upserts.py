@@ -102,9 +102,9 @@ def test_correct_tables_stay_correct_through_kills_and_damage_is_repaired(settin
 
         for query, sent in {"many": 78_000, "later": 2, "states": 2, "counts": 2}.items():
             if query in ("many", "states"):
-                arm(points, "reload.sent")
+                arm(points, "sink-backfill.sent")
             assert (sent, correct) == (backfilled(query).counts["sent"], tables())
-            assert not is_armed(points, "reload.sent")
+            assert not is_armed(points, "sink-backfill.sent")
 
         db.executescript("".join(f"UPDATE {name} SET v = 'damaged' WHERE id != 8;" for name in correct))
         start, end = (time.strftime("%Y-%m-%dT%H:%M", time.gmtime(FIRST_S + each)) for each in (0, 3600))

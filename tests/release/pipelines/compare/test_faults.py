@@ -16,8 +16,8 @@ import json
 from dataclasses import replace
 from functools import partial
 import pyarrow as pa, pyarrow.compute as pc
-from pipelines.delivery.lake.logs import DeltaAppends
-from pipelines.delivery.lake.parquet import ParquetFiles
+from pipelines.tables.delta.arrow_commits import DeltaAppends
+from pipelines.tables.arrow.parquet import ParquetFiles
 from pipelines.operators import buffers, deduplicate
 from pipelines.operators.expressions import hashes, texts
 from pipelines.operators.joins.watermarked import SettleTimelyPairs

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from pyspark import SparkContext
 
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.restore.files import FileRestore
-from pipelines.delivery.sink_entries import content_of
-from pipelines.delivery.sink_log import LOG, STAGED, SinkLog
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.files.entries import content_of
+from pipelines.tables.files.exchange import LOG, STAGED, SinkLog
+from pipelines.tables.files.restore import FileRestore
 from tests.support.script_session import start_script_session
 
 FILES = 1_000_000

@@ -10,13 +10,13 @@ import pytest
 from pyspark.sql.types import StructType
 
 from infra.s3 import BUCKET
+from pipelines.checkpoint.position import read_checkpoint
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.lake.checkpoint import CheckpointedSink
+from pipelines.delivery.checkpointed_sink import CheckpointedSink
 from pipelines.delivery.sinks import sink_of
-from pipelines.delivery.stage import identity_of
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches, Thresholds
-from pipelines.scripts.compiler.offsets import read_checkpoint
+from pipelines.tables.owner import identity_of
+from pipelines.tables.writer import Writer
 from statestore.log.batch_log import Planned, Range
 from tests.support.delivery.lake import arrow_sink, data_files
 from tests.support.delivery.lake_jobs import by_arrow

@@ -17,7 +17,7 @@ PROGRAM = """
 import sys
 from pathlib import Path
 from pipelines.config.settings import load_settings
-from pipelines.delivery.hadoop import Folder
+from pipelines.spark.hadoop import Folder
 from tests.support.script_session import start_script_session
 
 session = start_script_session(load_settings(), "role", Path(sys.argv[1]), map(Path, sys.argv[2:]))

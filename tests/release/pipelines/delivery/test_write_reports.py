@@ -8,11 +8,12 @@ import pytest
 from ops.dagster.catalogue import pipeline_assets
 from ops.dagster.deployed import read_deployed
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.guarantees import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, deploy_job
+from pipelines.plan.refs import SinkKind, SinkRef
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.tables.write_terms import AT_LEAST_ONCE, EXACTLY_ONCE, Guarantee
 from tests.support.scripts import ScriptWorld
 
 
@@ -26,8 +27,8 @@ def test_a_driver_records_which_writes_of_an_earlier_release_append(settings, un
         execute(deploy_job(unique, Job(script.to_json(), ())), settings)
         reports = WriteReports(unique, script, settings)
         callback = GuardedCallback(print, owner="p/q", on_write=lambda seen: reports.report("q", seen.to_json()))
-        callback.report("files", "/created", Guarantee(AT_LEAST_ONCE, "why", only_creates=True))
-        callback.report("files", "/appended", Guarantee(AT_LEAST_ONCE, "why"))
+        callback.report(SinkRef(SinkKind.PATH, "files"), "/created", Guarantee(AT_LEAST_ONCE, "why", only_creates=True))
+        callback.report(SinkRef(SinkKind.PATH, "files"), "/appended", Guarantee(AT_LEAST_ONCE, "why"))
         reports.close(60)
         (stored,) = Script.from_json(world.registry.pipeline(unique).script).queries
     assert (writes, ("/appended",)) == (stored.writes, stored.plain_appends)
@@ -52,7 +53,7 @@ def test_status_and_dagster_count_repeats_across_drivers(settings, unique, tmp_p
             for target in repeated:
                 callback.report_repeat(7, "files", target, "its rows are gone")
             for target in ("/a", "/b", "/c"):
-                callback.report("files", target, Guarantee(EXACTLY_ONCE, "it has a marker"))
+                callback.report(SinkRef(SinkKind.PATH, "files"), target, Guarantee(EXACTLY_ONCE, "it has a marker"))
             reports.close(60)
 
         assert 0 == in_status()

@@ -10,7 +10,7 @@ from pathlib import Path
 import confluent_kafka as ck
 import pytest
 
-from ops.machine.testing import session
+from ops.machine.small_session import session
 from pipelines.config.settings import Settings
 from pipelines.formats.windowed_keys import join_key
 from pipelines.testing.case import Case

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from pipelines.delivery.iceberg_log import ICEBERG_PACKAGE
+from pipelines.spark_compat import ICEBERG_PACKAGE
 from tests.support.scripts import ScriptWorld
 from tests.support.sinks import DELTA, DELTA_OPTIONS
 

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from infra.s3 import BUCKET
-from pipelines.delivery.hadoop import Folder
+from pipelines.spark.hadoop import Folder
 from tests.release.pipelines.delivery import test_s3
 from tests.support.pyspark_jobs.exports import after_one_batch, exported, stored_values
 from tests.support.pyspark_jobs.oracle import shop_batches

@@ -11,13 +11,14 @@ from py4j.protocol import Py4JJavaError
 
 from pipelines.admin.export_point import export_point, stored_pages
 from pipelines.admin.reset import Target, reset
-from pipelines.delivery.base import Delivery, SinkFailed
-from pipelines.delivery.stage import DeliveryRunner, identity_of
+from pipelines.delivery.stage import DeliveryRunner
 from pipelines.driver.batch_log import BatchLogWriter
 from pipelines.driver.lockstep import Lockstep
 from pipelines.engine.sink_runner import RetryLater
 from pipelines.operators.base import REPEAT
 from pipelines.script_runtime.queries.old_rows import require_recomputable
+from pipelines.tables.batch import Delivery, SinkFailed
+from pipelines.tables.owner import identity_of
 from statestore.errors import Fenced, InvalidInput, Unavailable
 from statestore.runtime.clock import Deadline
 from statestore.timetravel.task_version import OutOfReach

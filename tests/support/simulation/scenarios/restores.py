@@ -5,9 +5,9 @@ from functools import partial
 from types import SimpleNamespace
 
 from ops.actions.rescale import RescalePlan, rescale
+from pipelines.admin.recover_at import recover_at
 from pipelines.admin.reset import Target, reset
-from pipelines.admin.restore import QueryRestore
-from pipelines.admin.rewind import rewind
+from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.admin.stages import abort_open
 from pipelines.metastore.statement import start_pipeline
 from pipelines.reads.as_of import point_store
@@ -35,7 +35,7 @@ def _advance(world, count, mode=_TO_END):
 
 
 def _query(world, *, removes_rows=False):
-    return QueryRestore(world.chain, world.settings, world.metastore, removes_rows=removes_rows)
+    return EngineRewind(world.chain, world.settings, world.metastore, removes_rows=removes_rows)
 
 
 def _restore(world, point, **options):
@@ -159,7 +159,7 @@ def backfills_are_crossed_with_the_sink_but_a_reset_is_not(world):
     _deploy(world)
     world.cluster.topics["in"].settings["retention.ms"] = "-1"
     point = _advance(world, 1)
-    to_batch = partial(rewind, world.chain[0], world.settings, world.metastore, batch=point.batch, at_ms=None)
+    to_batch = partial(recover_at, world.chain[0], world.settings, world.metastore, batch=point.batch, at_ms=None)
     _backfill(world, is_elsewhere=True)
     assert _query(world).refusal(point) is None
     to_batch(dry_run=True)

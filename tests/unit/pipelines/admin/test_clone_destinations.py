@@ -11,7 +11,6 @@ from pyspark.sql import DataFrameWriter, DataFrameWriterV2
 from pipelines.admin.clone_script import ScriptClone, ScriptOptions, overlap
 from pipelines.admin.clone_sql import clone_sql
 from pipelines.config.settings import Settings
-from pipelines.delivery.writer import Writer
 from pipelines.delivery.writes import capture
 from pipelines.metastore.command import CODE, put
 from pipelines.metastore.registry import PipelineDefinition, Registry
@@ -23,6 +22,7 @@ from pipelines.script_runtime.queries.redirects import redirect_writes, redirect
 from pipelines.scripts.deployment.bundle import MAIN, Bundle
 from pipelines.scripts.deployment.definition import ROLLFORWARD, SPARK, Cloning, QueryRecord, QueryStart, Script
 from pipelines.sql import parse_pipeline
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.metastore import LocalLog
 

@@ -15,6 +15,7 @@ from ops.cli.main import app
 from ops.dagster.backfill_schedules import OP, scheduled_backfill
 from ops.machine.environment import settings_now
 from ops.operations.kinds import BackfillIn
+from ops.operations.work import Work
 from ops.project.manifest import read_manifest
 from pipelines.backfill.readers import SinkReaders, readers_of
 from pipelines.metastore.api import ScheduleIn
@@ -24,7 +25,8 @@ from pipelines.metastore.schedules import parse_schedule, schedule_of, with_sche
 from pipelines.metastore.validate import DESIRED, PIPELINE
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.periods import HOUR_MS
-from pipelines.plan.replay import JoinedTable, ReplayVerdict
+from pipelines.plan.refs import TableRef
+from pipelines.plan.replay import ReplayVerdict
 from pipelines.plan.stage import stage_of
 from pipelines.sql import parse_pipeline
 from statestore.errors import InvalidInput
@@ -62,7 +64,7 @@ def driver(world, monkeypatch):
     made = Driver()
     monkeypatch.setattr(backfill, "_require_running", lambda *_: None)
     monkeypatch.setattr(backfill, "_wait", made.answer)
-    for command in ("backfill", "schedule"):
+    for command in ("work", "schedule"):
         monkeypatch.setattr(f"ops.cli.{command}.settings_of_here", settings_now)
         monkeypatch.setattr(f"ops.cli.{command}.registry_of", lambda _settings: closing(world.registry))
     return made
@@ -89,7 +91,7 @@ def deploy_sql(world):
 )
 def test_a_readers_option_decides_between_rejection_and_warning(source, option, is_delta, is_protected, effect):
     rows = [reader_pipeline(source, option), reader_pipeline(f"{BRONZE}2")]
-    readers = SinkReaders(list(readers_of(rows, BRONZE, is_delta=is_delta)), ["other.silver"])
+    readers = SinkReaders(list(readers_of(rows, TableRef(BRONZE, is_delta))), ["other.silver"])
     assert ["down.silver"] * is_protected == readers.protected
     assert [] == replace(readers, allowed=["down.silver"]).protected
     (warning,) = readers.warnings("It did.")
@@ -100,7 +102,7 @@ def test_only_the_options_of_the_sink_count():
     other = "file:///lake/other"
     sources, options = (("table", other), ("table", BRONZE)), ((other, "skipChangeCommits"), (BRONZE, ""))
     row = definition_of("down", script_body("silver", sources=sources, change_options=options), None)
-    assert ["down.silver"] == SinkReaders(list(readers_of([row], BRONZE, is_delta=True))).protected
+    assert ["down.silver"] == SinkReaders(list(readers_of([row], TableRef(BRONZE, True)))).protected
 
 
 @pytest.mark.parametrize("destination", ["", "delta:/lake//copy/"])
@@ -163,7 +165,7 @@ def test_naming_a_reader_selects_no_more_queries_and_is_checked_over_http(world)
     assert ["plain"] == [plan.name for plan in backfill.periods_of(world.registry, "up", None, options)]
     request = BackfillIn(kind="backfill", start="2013-01-01T00:00", end="2013-01-02T00:00", allow_differences=["x"])
     with pytest.raises(InvalidInput, match="no such query"):
-        request.check(world.registry, world.registry.pipeline("up"))
+        request.check(Work(settings_now(), world.registry, "up"))
 
 
 def test_the_client_sends_the_names_only_if_there_are_any(monkeypatch):
@@ -207,8 +209,8 @@ def test_a_scheduled_run_passes_on_its_own_names_and_those_of_the_schedule(world
 
 
 def test_a_query_that_joins_the_sink_gets_a_warning_and_blocks_nothing():
-    verdict = ReplayVerdict(joins=(JoinedTable(BRONZE, True),))
+    verdict = ReplayVerdict(joins=(TableRef(BRONZE, True),))
     joiner = definition_of("down", script_body("gold", replay=verdict.to_json()), None)
-    readers = SinkReaders(list(readers_of([joiner], BRONZE, is_delta=True)))
+    readers = SinkReaders(list(readers_of([joiner], TableRef(BRONZE, True))))
     assert [] == readers.protected
     assert "down.gold joins the sink, and keeps the rows" in readers.warnings("Rows change.")[0]

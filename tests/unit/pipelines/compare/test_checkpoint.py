@@ -2,8 +2,8 @@
 
 import pytest
 
-from pipelines.compare.checkpoint import copy_checkpoint
-from pipelines.scripts.compiler.checkpoint_files import CheckpointFiles
+from pipelines.checkpoint.copy import copy_checkpoint
+from pipelines.checkpoint.files import CheckpointFiles
 from statestore.errors import InvalidInput
 
 LOG = ["metadata", "sources/0/0", "offsets/9", "offsets/10", "commits/9", "commits/10"]

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pipelines.delivery.delta_log import Commit, are_rows_unchanged
+from pipelines.tables.delta.log import Commit, are_rows_unchanged
 
 
 def commit(operation, removed="", added="", application=None):

@@ -9,13 +9,14 @@ from sqlalchemy import create_engine
 from sqlalchemy.exc import OperationalError
 
 from pipelines.config.secrets import Secrets
-from pipelines.delivery.base import Delivery, sink_failed
+from pipelines.delivery.base import sink_failed
 from pipelines.delivery.callback import GuardedCallback, running_batch
 from pipelines.delivery.once import run_once
-from pipelines.delivery.writes.base import Write
 from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.script_runtime.hosting.failures import query_failure
 from pipelines.spark.root_cause import record_of
+from pipelines.tables.batch import Delivery
+from pipelines.tables.writes.base import Write
 
 FRAME = SimpleNamespace(sparkSession=object())
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pipelines.delivery.iceberg_log import History, Mark
+from pipelines.tables.iceberg.log import History, Mark
 
 OURS = Mark("ours")
 

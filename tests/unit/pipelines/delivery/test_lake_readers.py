@@ -15,8 +15,8 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable
 
-from pipelines.delivery.lake.parquet import ParquetFiles
 from pipelines.spark_compat import from_arrow_type
+from pipelines.tables.arrow.parquet import ParquetFiles
 
 COMPARISONS = {"=": operator.eq, "<=": operator.le, ">": operator.gt}
 TIMES = ["2026-03-01 00:00", "2026-03-01 00:00:00.000001", "0001-01-01 00:00", "9999-12-31 23:59:59.999999"]

@@ -7,7 +7,7 @@ import pyarrow.compute as pc
 import pytest
 from pyspark.sql.types import LongType, StructType
 
-from pipelines.delivery.lake import parquet
+from pipelines.tables.arrow import parquet
 
 ROWS = 50_000
 BATCH_BYTES = 16 * ROWS

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pipelines.delivery.base import SinkFailed
-from pipelines.delivery.ledger import holds_batch
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.ledger import holds_batch
 
 
 @pytest.mark.parametrize(("batch", "last", "holds"), [(0, None, False), (0, -1, False), (0, 0, True), (1, 0, False)])

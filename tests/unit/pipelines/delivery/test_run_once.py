@@ -9,10 +9,10 @@ from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.exc import DBAPIError
 
 from pipelines.delivery import once
-from pipelines.delivery.base import SinkFailed
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.ledger import COLUMNS
 from pipelines.delivery.once import run_once
+from pipelines.tables.batch import SinkFailed
+from pipelines.tables.ledger import COLUMNS
 from tests.support.delivery.targets import first_write_id
 
 

@@ -7,7 +7,7 @@ from dataclasses import asdict
 import pytest
 
 from ops.undo.plan import QueryPlan, Request, RewindPlan
-from pipelines.delivery.restore.plan import Effect, SinkPlan
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.metastore.decide import decide
 from pipelines.metastore.statement import BEGIN, END, PLAN, Job, RewindStep, add_query, deploy_job, rewind_step
 from pipelines.metastore.validate import PIPELINE

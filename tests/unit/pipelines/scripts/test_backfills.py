@@ -14,11 +14,9 @@ import pytest
 from ops.actions.backfill import BackfillResult
 from pipelines.backfill.requests import BackfillRequests
 from pipelines.backfill.results import Record, _produce
-from pipelines.backfill.scripts.appenders import Appender, appenders_of
 from pipelines.backfill.scripts.appends import write_expression
 from pipelines.backfill.scripts.boundaries import first_boundary
 from pipelines.backfill.scripts.on_spark import _Output
-from pipelines.delivery.sink_entries import Entry, rewritten
 from pipelines.metastore.jobs import decide_job
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.statement import Job, deploy_job
@@ -27,7 +25,10 @@ from pipelines.plan.backfills import DESTINATION, NONE, RANGE, BackfillOptions, 
 from pipelines.plan.destinations import parse_destination
 from pipelines.plan.stage import stage_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.scripts.deployment.lineage import database_writers
 from pipelines.sql import parse_pipeline
+from pipelines.tables.appenders import Appender
+from pipelines.tables.files.entries import Entry, rewritten
 from statestore.errors import InvalidInput, Unavailable
 from tests.support.feed import read_topic
 from tests.support.mock_kafka import MockKafka
@@ -186,7 +187,7 @@ def test_definitions_show_which_queries_write_a_database_table():
     writes = [["jdbc", 'jdbc:postgresql://db/shop public."Orders"', "", ""], ["delta", "orders", "", ""]]
     script = {"queries": [{"name": "q", "writes": writes}]}
     rows = [PipelineDefinition("p", sql, [], stored, 1.0), PipelineDefinition("j", "", [], [], 1.0, script=script)]
-    sink, job = appenders_of(rows)
+    sink, job = database_writers(rows)
     assert sink == Appender("p/orders_sink", "", "orders")
     assert (job.owner, job.database) == ("j/q", "jdbc:postgresql://db/shop")
     names = ("ORDERS", "public.orders", "old.orders", "refunds")

@@ -10,7 +10,6 @@ from pyspark.ml.linalg import VectorUDT
 from pyspark.sql import types
 
 from ops.cli.deploy_script import describe
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.jobs import _with_learned
 from pipelines.operators.buffer_layouts import BufferLayouts
 from pipelines.operators.buffers import Buffers, RestoreBuffers
@@ -22,6 +21,7 @@ from pipelines.scripts.deployment.definition import ROLLFORWARD, QueryRecord, Sc
 from pipelines.scripts.spark_state.export_tables import Checksums
 from pipelines.scripts.spark_state.exportable import _obstacle, _obstacle_of_processor, _type_names, why_not_exportable
 from pipelines.scripts.spark_state.exporters import Table
+from pipelines.tables.writer import Writer
 from statestore.layouts import timestamped
 
 

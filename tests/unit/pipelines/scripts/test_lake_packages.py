@@ -2,10 +2,10 @@
 
 import pytest
 
-from pipelines.delivery.iceberg_log import ICEBERG_PACKAGE
 from pipelines.scripts.deployment import lake_packages
 from pipelines.scripts.deployment.lake_packages import replace_other_builds, require_built_for_spark
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE, sort_options
+from pipelines.spark_compat import ICEBERG_PACKAGE
 from statestore.errors import InvalidInput
 
 

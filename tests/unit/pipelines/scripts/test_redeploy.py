@@ -7,9 +7,8 @@ import pytest
 
 from ops.cli.deploy_script import _show_dry_run
 from ops.undo.outlook import Outlook
+from pipelines.admin.rewind_sink_plan import Effect
 from pipelines.config.settings import Settings
-from pipelines.delivery.restore.plan import Effect
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler import planner
@@ -17,6 +16,7 @@ from pipelines.scripts.compiler.query import STATELESS, CompiledQuery, RunsOnSpa
 from pipelines.scripts.deployment.bundle import collect
 from pipelines.scripts.deployment.definition import ROLLFORWARD, SPARK, Inspection, QueryRecord, Request, Script
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 
 KNOWN = QueryRecord("out", SPARK, STATELESS.reason, "", "foreach", "at-least-once", "rows come again")
@@ -29,7 +29,7 @@ def plan(monkeypatch, tmp_path):
     monkeypatch.setattr(planner, "kafka_sources", lambda _frame: [])
     monkeypatch.setattr(planner, "with_lineage", lambda record, *_: record)
     monkeypatch.setattr(planner, "reads_socket", lambda _frame: False)
-    monkeypatch.setattr(planner, "describe_steps", lambda _request: "all in Spark")
+    monkeypatch.setattr(planner, "describe_steps", lambda _request: ("all in Spark", False))
     settings = Settings(home=tmp_path, bootstrap_servers="unused.invalid:9092")
     frame = SimpleNamespace(sparkSession=SimpleNamespace(conf={}), schema=[])
 

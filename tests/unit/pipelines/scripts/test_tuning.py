@@ -5,8 +5,8 @@ from pyspark import SparkConf
 
 from pipelines.config.cores import fixed_cores
 from pipelines.config.settings import Settings
-from pipelines.delivery.lake import support
 from pipelines.spark.tuning import SNAPSHOT_PARTITIONS, tuned_options, with_tuning
+from pipelines.tables.arrow import support
 
 STANDALONE, KUBERNETES = "spark://master:7077", "k8s://https://cluster"
 EXECUTORS = {"spark.executor.instances": "3", "spark.executor.cores": "4"}

@@ -7,11 +7,11 @@ import pytest
 from pyspark.sql import functions as F
 
 from pipelines.backfill.scripts.analysis import require_used, with_backfill
-from pipelines.backfill.scripts.time_column import NO_TIME, TimeColumn
-from pipelines.delivery.writer import Writer
 from pipelines.plan.backfills import DESTINATION, KEYS, NONE, RANGE
 from pipelines.plan.periods import DAY_MS, HOUR_MS
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.time_column import NO_TIME, TimeColumn
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.backfill.script_in_memory import DELTA, UPDATES, analysis, orders, script_query
 

@@ -9,11 +9,11 @@ from pyspark.sql import functions as F
 
 from pipelines.admin.clone_script import _without_destination
 from pipelines.backfill.scripts.analysis import analysed, require_used, with_backfill
-from pipelines.delivery.writer import Writer
 from pipelines.metastore.schedules import parse_schedule
 from pipelines.plan.backfills import DESTINATION, FUNCTION, KEYS, NONE, RANGE, backfill_plans
 from pipelines.plan.periods import HOUR_MS
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.backfill.script_in_memory import DELTA, UPDATES, MemoryScript, orders, script_query
 from tests.support.pyspark_jobs.oracle import START_MS, order

@@ -10,9 +10,9 @@ from pyspark.sql import functions as F
 from pipelines.backfill.scripts.analysis import with_backfill
 from pipelines.backfill.scripts.declarations import require_declared
 from pipelines.delivery.once import run_once
-from pipelines.delivery.writer import Writer
 from pipelines.plan.periods import HOUR_MS
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput, Unavailable
 from tests.support.backfill.script_in_memory import DELTA, UPDATES, MemoryScript, orders, script_query
 from tests.support.pyspark_jobs.oracle import START_MS, kafka_orders, order

@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.delivery.writer import Writer
 from pipelines.plan.periods import HOUR_MS
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.backfill.script_in_memory import DELTA, UPDATES, MemoryScript, orders
 from tests.support.pyspark_jobs.oracle import START_MS, order

@@ -8,12 +8,12 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from ops.actions import backfill as action
-from pipelines.delivery import sink_log
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.plan.periods import DAY_MS
 from pipelines.scripts.deployment.definition import Script
+from pipelines.tables.files import exchange as sink_log
 from statestore.errors import InvalidInput
 from tests.support.table_chains import TableChain, writer_of
 

@@ -7,8 +7,9 @@ import pytest
 from pyspark.sql import functions as F
 
 from pipelines.backfill.scripts import run
-from pipelines.delivery.writer import Writer
 from pipelines.plan.periods import HOUR_MS
+from pipelines.plan.refs import SinkKind, SinkRef
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.backfill.readers import reader_pipeline
 from tests.support.backfill.script_in_memory import MemoryScript, orders
@@ -71,7 +72,7 @@ def test_a_function_is_not_called_while_a_table_that_it_writes_has_a_reader(sess
     script.run([order(1, 0)])
     stored = (replace(script._query.planned.record, outputs=() if is_replaced else (table,)),)
     script._query = replace(script._query, script=replace(script._query.script, queries=stored))
-    writes = [["files", "/lake/orders", "idempotent", ""]] * is_replaced
+    writes = [SinkRef(SinkKind.PATH, "files", "/lake/orders")] * is_replaced
     script.around = replace(script.around, pipelines=lambda: [reader_pipeline(table)], known_writes=writes)
     with pytest.raises(InvalidInput, match=r"function may rewrite.*down\.silver"):
         script.backfill(*ALL)

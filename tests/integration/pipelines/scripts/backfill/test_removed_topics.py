@@ -7,10 +7,12 @@ import pytest
 from pyspark.sql import functions as F
 
 from pipelines.backfill.scripts.analysis import analysed
-from pipelines.backfill.scripts.delta import DeltaSink
 from pipelines.backfill.scripts.removed_results import RemovedResults
-from pipelines.delivery.writer import Writer
 from pipelines.plan.periods import HOUR_MS
+from pipelines.tables.delta.log import DeltaLog
+from pipelines.tables.delta.replace import DeltaReplace
+from pipelines.tables.owner import Owner
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
 from tests.integration.pipelines.scripts.backfill.test_functions import Upserts, at, hours
@@ -103,7 +105,10 @@ def test_a_function_gets_no_record_again_that_came_before_the_removal(session):
 
 
 def test_only_a_destination_from_before_the_removal_can_have_its_rows(session, tmp_path):
-    sink, before_ms = DeltaSink(session, str(tmp_path / "copy"), "p/q", (), {}), now_ms() - HOUR_MS
+    sink, before_ms = (
+        DeltaReplace(DeltaLog(session, path=str(tmp_path / "copy")), Owner("p/q", ()), {}),
+        now_ms() - HOUR_MS,
+    )
 
     def has_its_rows(removed_ms):
         return RemovedResults(["old"], None, removed_ms=removed_ms).in_destination(sink.created_ms()).may_be_from(0)

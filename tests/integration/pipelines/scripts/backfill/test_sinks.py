@@ -8,20 +8,21 @@ from dataclasses import replace
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.backfill.scripts.appenders import Appender
-from pipelines.backfill.scripts.appends import Append
-from pipelines.backfill.scripts.delta import DeltaSink
-from pipelines.backfill.scripts.files import FileSink
-from pipelines.backfill.scripts.jdbc import JdbcSink
-from pipelines.backfill.scripts.slices import Slice
-from pipelines.backfill.scripts.time_column import NUMBER, TIMESTAMP, TimeColumn
-from pipelines.delivery import sink_log
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.delta_log import committed_version, delta_table
-from pipelines.delivery.hadoop import Folder
-from pipelines.delivery.sink_log import SinkLog
 from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.spark.hadoop import Folder
 from pipelines.spark.streams import Execution
+from pipelines.tables.appenders import Appender
+from pipelines.tables.base import TableSpec
+from pipelines.tables.delta.log import DeltaLog, committed_version, existing_log
+from pipelines.tables.delta.replace import DeltaReplace
+from pipelines.tables.files import exchange as sink_log
+from pipelines.tables.files.exchange import SinkLog
+from pipelines.tables.files.replace import FileReplace
+from pipelines.tables.jdbc.replace import JdbcReplace
+from pipelines.tables.owner import Owner
+from pipelines.tables.slices import Slice
+from pipelines.tables.time_column import NUMBER, TIMESTAMP, TimeColumn
 from statestore.errors import Fenced, InvalidInput, Unavailable
 from tests.support.waiting import await_
 
@@ -81,9 +82,9 @@ def test_delta(session, tmp_path):
         return numbers(session.read.format("delta").load(path))
 
     append([4, 5, 6, 7, 7, 12], txnAppId="live", txnVersion=3)
-    sink = DeltaSink(session, path, "p/q", ["live"], {})
+    sink = DeltaReplace(DeltaLog(session, path=path), Owner("p/q", ["live"]), {})
     check_replacing(session, sink, current, lambda: len(list((tmp_path / "table/_delta_log").glob("*.json"))))
-    assert committed_version(delta_table(session, path=path), "live") == 3
+    assert committed_version(existing_log(session, path=path), "live") == 3
 
     # A driver that is replaced just after its last check.
     with pytest.raises(Unavailable, match="another writer changed"):
@@ -92,7 +93,7 @@ def test_delta(session, tmp_path):
     with pytest.raises(InvalidInput, match="rows of another writer"):
         replaced(session, sink, [6])
     with pytest.raises(InvalidInput, match="streaming query writes"):
-        replaced(session, DeltaSink(session, path, "p/other", (), {}), [6])
+        replaced(session, DeltaReplace(DeltaLog(session, path=path), Owner("p/other", ()), {}), [6])
     assert current() == [4, 5, 6, 7, 8, 8, 8, 9, 10, 11, 12]
 
 
@@ -100,9 +101,9 @@ def test_delta(session, tmp_path):
 @pytest.mark.full
 def test_a_destination_is_created_and_then_replaced(session, tmp_path, kind):
     path = str(tmp_path / "new place")
-    sink = DeltaSink(session, path, "p/q", (), {})
+    sink = DeltaReplace(DeltaLog(session, path=path), Owner("p/q", ()), {})
     if kind == "parquet":
-        sink = FileSink(session, path, Append(kind, {}), keeps_ids=False)
+        sink = FileReplace(session, path, TableSpec(kind, {}), keeps_ids=False)
         sink.claim("p/q", dry_run=False)
         with pytest.raises(InvalidInput, match="other files"):
             sink.claim("p/other", dry_run=False)
@@ -125,7 +126,7 @@ class FileQuery:
             if partition_by
             else writer.start(str(self.path), kind)
         )
-        self.sink = FileSink(self.session, str(self.path), Append(kind, {}, None, partition_by), keeps_ids=True)
+        self.sink = FileReplace(self.session, str(self.path), TableSpec(kind, {}, None, partition_by), keeps_ids=True)
         self.log = SinkLog(self.session, Folder(self.session, str(self.path)))
 
     def send(self, *some, waits=True):
@@ -167,7 +168,7 @@ def test_a_kill_leaves_the_old_or_the_new_files_and_the_next_start_restores_the_
             live.send(*batch)
         points, inside = ("before-commit", "committed", "in-overwrite", "in-restore", "in-trim"), [6, 7, 7]
         for number, point in enumerate(points, 7):
-            kill_at(f"reload.{point}", lambda number=number: replaced(live.session, live.sink, [number]))
+            kill_at(f"sink-backfill.{point}", lambda number=number: replaced(live.session, live.sink, [number]))
             inside = inside if point == "before-commit" else [number]
             assert live.current() == [4, 5, *inside, 12], point
             if point == "in-restore":
@@ -193,10 +194,10 @@ def test_a_kill_leaves_the_old_or_the_new_files_and_the_next_start_restores_the_
 @pytest.mark.full
 def test_a_driver_that_is_replaced_after_its_last_check_commits_no_files(session, tmp_path, monkeypatch):
     path = str(tmp_path / "rows")
-    sink = FileSink(session, path, Append("parquet", {}), keeps_ids=False)
+    sink = FileReplace(session, path, TableSpec("parquet", {}), keeps_ids=False)
     replaced(session, sink, [6, 7])
     successor = SinkLog(session, Folder(session, path))
-    monkeypatch.setattr(sink_log, "reach", lambda point: point == "reload.before-commit" and successor.finish())
+    monkeypatch.setattr(sink_log, "reach", lambda point: point == "sink-backfill.before-commit" and successor.finish())
     with pytest.raises(Exception, match=r"cannot rename|FileNotFound"):
         replaced(session, sink, [8])
     assert numbers(session.read.parquet(path)) == [6, 7]
@@ -243,8 +244,8 @@ def test_a_database(session, database, unique, kill_at):
         return [n for (n,) in database.sql(f"SELECT n FROM {unique} ORDER BY n")]
 
     append([4, 5, 6, 7, 7, 12], "p/q")
-    sink = JdbcSink(session, Append("jdbc", options), "p/q", "p/q" + unique[:20])
-    kill_at("reload.before-commit", lambda: replaced(session, sink, [6]))
+    sink = JdbcReplace(session, TableSpec("jdbc", options), "p/q", "p/q" + unique[:20])
+    kill_at("sink-backfill.before-commit", lambda: replaced(session, sink, [6]))
     check_replacing(session, sink, current, lambda: sorted(database.sql(f"SELECT loaded FROM {unique}")))
     # The live batch is still in the ledger, and a time that the column rounds is no difference.
     assert database.sql(f"SELECT max(batch_id) FROM rollforward_writes WHERE identity_id = 'p/q{unique[:20]}'") == [
@@ -262,7 +263,7 @@ def test_a_database(session, database, unique, kill_at):
     others = [Appender("p/plain", url, f"`{unique}`"), Appender("p/next", url, "t"), Appender("p/far", "", unique)]
     append([9], "p/other", unique.upper() if "postgres" in url else f"`{unique}`")
     with pytest.raises(InvalidInput, match="another query appends") as raised:
-        replaced(session, JdbcSink(session, Append("jdbc", options), "p/q", "p/q" + unique[:20], others), [6])
+        replaced(session, JdbcReplace(session, TableSpec("jdbc", options), "p/q", "p/q" + unique[:20], others), [6])
     assert raised.value.fields["queries"] == "p/other, p/plain"
     assert current() == [4, 5, 6, 7, 8, 8, 8, 9, 11, 12]
     assert not database.sql("SELECT 1 FROM information_schema.tables WHERE table_name LIKE 'rollforward_stage%'")
@@ -280,7 +281,7 @@ def test_unchanged_rows_keep_their_identity_and_their_children(session, database
 
     at_one_time([1, 2, 2, 2, 3, 4]).write.save(None, "jdbc", "append", **options)
     database.sql(f"INSERT INTO {unique}_c SELECT id FROM {unique}")
-    sink = JdbcSink(session, Append("jdbc", options), "p/q", unique[:20])
+    sink = JdbcReplace(session, TableSpec("jdbc", options), "p/q", unique[:20])
     counts = sink.replace(at_one_time([1, 2, 2, 4, 4, 5]), SLICE)
     assert (counts["added"], counts["removed"]) == (2, 2)
     assert database.sql(f"SELECT n FROM {unique} ORDER BY n") == [(n,) for n in (1, 2, 2, 4, 4, 5)]
@@ -302,7 +303,7 @@ def test_a_database_takes_the_types_that_its_live_append_takes(session, postgres
 
     typed([6, 7]).write.save(None, "jdbc", "append", **options)
     part = replace(SLICE, time=TimeColumn("ts", ("ts",), NUMBER), compared=typed([6]).columns)
-    sink = JdbcSink(session, Append("jdbc", options), "p/q", unique[:20])
+    sink = JdbcReplace(session, TableSpec("jdbc", options), "p/q", unique[:20])
     assert [sink.replace(typed([7, 8]), part)["equal"] for _ in range(2)] == [1, 2]
     assert postgres.sql(f"SELECT n FROM {unique} ORDER BY n") == [(7,), (8,)]
     assert len(postgres.sql(f"SELECT DISTINCT (to_jsonb(t) - 'ts' - 'n' - 'wide')::text FROM {unique} t")) == 1
@@ -322,7 +323,7 @@ def test_delta_takes_the_types_that_its_live_sink_takes(session, tmp_path):
     stream = typed(session.readStream.schema("ts timestamp, n long").parquet(str(tmp_path / "in"))).writeStream
     query = stream.trigger(availableNow=True).start(path, "delta", checkpointLocation=str(tmp_path / "checkpoint"))
     query.awaitTermination()
-    sink = DeltaSink(session, path, "p/q", [query.id], {})
+    sink = DeltaReplace(DeltaLog(session, path=path), Owner("p/q", [query.id]), {})
     part = replace(SLICE, compared=typed(rows(session, [6])).columns)
     with jvm.active(session):
         found = [sink.replace(typed(rows(session, some)), part)["equal"] for some in ([6, 7, 8], [7, 8], [7, 8])]
@@ -373,7 +374,7 @@ def test_files_take_the_types_that_their_live_sink_takes(session, tmp_path, kind
     rows(session, [4, 6, 7]).write.parquet(str(tmp_path / "in"))
     stream = typed(session.readStream.schema("ts timestamp, n long").parquet(str(tmp_path / "in"))).writeStream
     stream.trigger(availableNow=True).start(path, kind, checkpointLocation=str(tmp_path / "c")).awaitTermination()
-    sink = FileSink(session, path, Append(kind, {}), keeps_ids=True)
+    sink = FileReplace(session, path, TableSpec(kind, {}), keeps_ids=True)
     part = replace(SLICE, compared=typed(rows(session, [6])).columns)
     with jvm.active(session):
         assert [sink.replace(typed(rows(session, [7, 8])), part)["equal"] for _ in range(2)] == [1, 2]

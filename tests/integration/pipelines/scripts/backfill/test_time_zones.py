@@ -8,10 +8,10 @@ import pytest
 from pyspark.sql import functions as F
 
 from pipelines.backfill.scripts import run
-from pipelines.backfill.scripts.time_column import DAY_S, HOUR_S
-from pipelines.delivery import sink_log
 from pipelines.delivery.callback import GuardedCallback
-from pipelines.delivery.writer import Writer
+from pipelines.tables.files import exchange as sink_log
+from pipelines.tables.time_column import DAY_S, HOUR_S
+from pipelines.tables.writer import Writer
 from tests.support.backfill.clock_changes import BERLIN, LORD_HOWE, NEW_YORK, SANTIAGO, changes_s
 from tests.support.backfill.script_in_memory import UPDATES, MemoryScript, orders
 from tests.support.pyspark_jobs.oracle import START_MS, order

@@ -14,9 +14,9 @@ from structlog.testing import capture_logs
 from pipelines.backfill import merge
 from pipelines.backfill.scripts.analysis import with_backfill
 from pipelines.backfill.scripts.declarations import require_declared
-from pipelines.delivery.writer import Writer
 from pipelines.plan.periods import HOUR_MS
 from pipelines.scripts.deployment.variables import Secrets
+from pipelines.tables.writer import Writer
 from pipelines.testing.memory import Message
 from statestore.errors import InvalidInput
 from tests.support.backfill.script_in_memory import MemoryScript, orders, script_query

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.delivery.writer import Writer
 from pipelines.script_runtime.queries.live import Queries
 from pipelines.scripts.compiler.planner import Planner
 from pipelines.scripts.deployment.definition import Request, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
 from pipelines.scripts.spark_state.zone import needs_zone
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.scripts import ScriptWorld
 

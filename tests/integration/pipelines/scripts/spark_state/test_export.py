@@ -9,10 +9,11 @@ from pyspark.errors import PySparkException
 from pyspark.sql import functions as F
 
 from ops.machine.environment import script_jars
-from pipelines.delivery.hadoop import Folder
-from pipelines.scripts.spark_state import aggregates, new_checkpoint, rewriter
+from pipelines.checkpoint import export as new_checkpoint
+from pipelines.checkpoint.export import NewCheckpoint, has_spark_continued
+from pipelines.scripts.spark_state import aggregates, rewriter
 from pipelines.scripts.spark_state.exportable import why_not_exportable
-from pipelines.scripts.spark_state.new_checkpoint import NewCheckpoint, has_spark_continued
+from pipelines.spark.hadoop import Folder
 from statestore.errors import InvalidInput, InvariantBroken
 from tests.integration.pipelines.scripts.spark_state import test_import, test_joins, test_processors
 from tests.integration.pipelines.scripts.spark_state.test_import import job

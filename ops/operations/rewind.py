@@ -1,0 +1,39 @@
+"""The operation `rewind`. With an agent, both the plan and the changes are made on its machine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ops.operations.work import Work
+from ops.undo import rewind
+from ops.undo.plan import Request, RewindPlan, RewindResult
+
+
+@dataclass(frozen=True)
+class Rewind:
+    """Takes a pipeline back to restore points, or finishes its interrupted rewind."""
+
+    request: Request
+
+    def plan(self, work: Work) -> RewindPlan:
+        """What `run` would do. Raises the same errors, except those that an `--allow` flag lifts."""
+        return rewind.preview(work.settings, work.registry, work.pipeline, self.request, work.on_progress)
+
+    def run(self, work: Work, previewed: int | None = None) -> RewindResult:
+        """Carry it out. `previewed` is the revision of a plan that the user has seen, which it must still have."""
+        unfinished = work.definition().rewind
+        # An attempt that was killed may have made the revision.
+        has_reverted = unfinished is not None and (unfinished["plan"] or {}).get("reverts_to") is not None
+        with work.showing_new_code(is_overdue=has_reverted):
+            target = work.settings, work.registry, work.pipeline
+            return rewind.rewind(*target, self.request, work.on_progress, previewed=previewed)
+
+    def run_for_caller(self, work: Work, previewed: int | None) -> RewindResult:
+        """An agent's part of `run`. It acts once for the `work`'s id, and leaves the new driver to the caller."""
+        target = work.settings, work.registry, work.pipeline
+        return rewind.restore_here(*target, self.request, work.id, work.on_progress, previewed=previewed)
+
+
+def abandon(work: Work) -> bool:
+    """Release a pipeline whose rewind cannot be finished. Returns whether its sinks and offsets may no longer match."""
+    return rewind.abandon(work.settings, work.registry, work.pipeline)

@@ -1,0 +1,86 @@
+"""What a rewind does to the rows that a query wrote after the restore point."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from pipelines.plan.refs import SinkKind, SinkRef
+from pipelines.tables.formats import format_named
+
+_RESENT = "results are sent again; a key that the replay does not write keeps its last value, even a wrong one"
+_REPEATED = "rows written after the point stay, and the replay writes them a second time"
+_MERGE = "a MERGE that only inserts, or that updates only for a newer time, ignores the corrected rows"
+_NEW_IDS = "the replay has new batch ids, so exactly-once appends, run_once and a MERGE that adds are all repeated"
+
+
+class Effect(StrEnum):
+    """What becomes of the rows."""
+
+    REMOVED = "removed"
+    CORRECTED = "corrected"
+    RESENT = "resent"
+    REPEATED = "repeated"
+
+
+@dataclass(frozen=True)
+class SinkPlan:
+    """A sink's part of a rewind's plan. `text` says the `effect` in words. Nothing here holds a secret.
+
+    copies: the plans of the SQL sinks that copy this one, which is a result topic.
+    """
+
+    effect: Effect
+    sink: str
+    text: str
+    warnings: tuple[str, ...] = ()
+    copies: tuple[SinkPlan, ...] = ()
+
+    @property
+    def removes_rows(self) -> bool:
+        """Whether the sink is restored, which also undoes the query's later backfills."""
+        return self.effect is Effect.REMOVED
+
+    @property
+    def needs_allow_repeats(self) -> bool:
+        """Whether the user has to accept that rows stay, or come twice."""
+        return any(each.effect is Effect.REPEATED for each in (self, *self.copies))
+
+    def to_json(self) -> dict[str, Any]:
+        own = {"effect": self.effect.value, "sink": self.sink, "text": self.text, "warnings": list(self.warnings)}
+        return {**own, "copies": [each.to_json() for each in self.copies]} if self.copies else own
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> SinkPlan:
+        copies = tuple(map(cls.from_json, fields.get("copies", ())))
+        return cls(Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"]), copies)
+
+
+def sql_sink_plan(topic: str, *, is_table: bool) -> SinkPlan:
+    """The plan for the result topic of a SQL query."""
+    if is_table:
+        return SinkPlan(Effect.CORRECTED, f"kafka {topic}", "the table's rows are corrected")
+    return SinkPlan(Effect.REPEATED, f"kafka {topic}", _REPEATED)
+
+
+def unrestored_plan(
+    ref: SinkRef, output_mode: str, *, updates_rows: bool, is_idempotent: bool, targets: Sequence[str]
+) -> SinkPlan:
+    """The plan for a script's sink from which nothing is removed.
+
+    updates_rows: the query's later rows can supersede earlier ones. Without that, update mode only appends.
+    is_idempotent: its function is declared so. `targets` are where that was seen to write.
+    """
+    sink, kind = ref.text, format_named(ref.format)
+    if ref.is_batch_function:
+        known = (f"the function is known to write to {', '.join(targets)}",) if targets else ()
+        if is_idempotent:
+            return SinkPlan(Effect.RESENT, sink, _RESENT, (*known, _MERGE))
+        return SinkPlan(Effect.REPEATED, sink, _REPEATED, (*known, _NEW_IDS, _MERGE))
+    if kind.keeps_last_value and output_mode != "append" and updates_rows:
+        return SinkPlan(Effect.RESENT, sink, _RESENT)
+    if output_mode == "complete" and (ref.kind is SinkKind.TABLE or kind.is_table):
+        return SinkPlan(Effect.RESENT, sink, "the replay's first batch replaces all rows of the table")
+    return SinkPlan(Effect.REPEATED, sink, _REPEATED)

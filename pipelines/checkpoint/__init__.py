@@ -1,0 +1,10 @@
+"""Spark's checkpoint of a streaming query. Only this package knows the layout of its logs.
+
+entries     the lines of the offset log and the commit log. It loads no Spark
+files       reads a checkpoint
+position    how far Spark has got
+copy        copies one for a comparison
+move_back   takes one back for a rewind, or rebuilds it
+mirror      keeps one up to date for a query on the engine
+export      writes one with a query's state
+"""

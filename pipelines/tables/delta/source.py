@@ -1,0 +1,165 @@
+"""Reads from a Delta table's log whether a replay would get the same rows from it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlparse
+
+from pyspark.sql import Row, SparkSession
+from pyspark.sql import functions as F
+
+from pipelines.spark.hadoop import Folder, glob_escaped, in_parallel
+from pipelines.spark.java import called
+from pipelines.tables.delta.log import DeltaLog, deletion_vector_url
+
+_FILE = "STRUCT<path: STRING, dataChange: BOOLEAN, deletionVector: STRUCT<storageType: STRING, pathOrInlineDv: STRING>>"
+_ACTIONS = f"add {_FILE}, remove {_FILE}, cdc STRUCT<path: STRING>, metaData STRUCT<schemaString: STRING>"
+_INLINE = "i"
+_CHANGE_FEED = frozenset({"readchangefeed", "readchangedata"})
+_PASSES_CHANGES = _CHANGE_FEED | {"skipchangecommits", "ignorechanges", "ignorefiledeletion"}
+
+
+class _Vector(NamedTuple):
+    """The file of a deletion vector, as the log names it."""
+
+    storage_type: str
+    place: str
+
+
+# A data file is named by its path.
+_File = str | _Vector
+
+
+@dataclass
+class _Commit:
+    """The files of one table version. `added` and `removed` change rows; `unlisted` also has compacted ones.
+
+    They include deletion vectors: the change feed finds deleted rows by comparing a file's new one with its old one.
+    """
+
+    added: set[_File] = field(default_factory=set)
+    removed: set[_File] = field(default_factory=set)
+    unlisted: set[_File] = field(default_factory=set)
+    changes: set[_File] = field(default_factory=set)
+    schema: str = ""
+
+    def read_files(self, flags: Collection[str]) -> set[_File]:
+        """The files that a stream with these options reads."""
+        if not _CHANGE_FEED.isdisjoint(flags):
+            return self.changes or self.added | self.removed
+        return set() if self.removed and "skipchangecommits" in flags else self.added
+
+    def stops_stream(self, flags: Collection[str]) -> bool:
+        """Whether a stream with these options fails here."""
+        is_ignored = "ignoredeletes" in flags and not self.added
+        return bool(self.removed) and _PASSES_CHANGES.isdisjoint(flags) and not is_ignored
+
+
+def log_expiry_ms(log: DeltaLog, version: int) -> int | None:
+    """From when Delta's cleanup may delete this version from the log; None if it never does, or has no such version."""
+    now = log.snapshot()
+    if version > now.version() or not log.java.enableExpiredLogCleanup(now.metadata()):
+        return None
+    _, written_ms = log.folder.size_and_time(log.commit_file(version)) or (0, 0)
+    return int(written_ms + log.java.deltaRetentionMillis(now.metadata()))
+
+
+def has_changed_rows(log: DeltaLog, since_ms: int) -> bool:
+    """Whether the table's rows may have changed since this time."""
+    for version in range(log.transaction().readVersion(), -1, -1):
+        if (status := log.folder.size_and_time(log.commit_file(version))) is None:
+            return True
+        # Some stores round a file's time down to the second.
+        written_ms = status[1] + (0 if status[1] % 1000 else 999)
+        if written_ms < since_ms:
+            return False
+        if (commit := log.commit(version)) is None or commit.changes_rows:
+            return True
+    # The table was created since then.
+    return True
+
+
+def why_unreadable(log: DeltaLog, flags: Collection[str], start: Mapping[str, Any], end: Mapping[str, Any]) -> str:
+    """Why a stream with these options cannot read all between these two offsets again; empty if it can."""
+    # An offset names the first version that is not wholly read.
+    first, now = start["reservoirVersion"], log.snapshot()
+    if first > now.version():
+        return ""
+    commits = _read_commits(log.session, log.folder, first, now.version())
+    if first < log.java.history().getEarliestRecreatableCommit() or len(commits) <= now.version() - first:
+        return f"its log no longer goes back to version {first}"
+    schemas = {each.schema for each in commits.values() if each.schema}
+    if schemas:
+        schemas.add(called(log.java, "getSnapshotAt", first).metadata().schemaString())
+    if not all(_is_readable_as(json.loads(each), json.loads(now.metadata().schemaString())) for each in schemas):
+        return f"a column was dropped, renamed or given another type after version {first}"
+    if start["isStartingVersion"]:
+        # The stream is within the table's content at that version, so it does not read that commit.
+        del commits[first]
+    for version, commit in sorted(commits.items()):
+        was_read = version < end["reservoirVersion"] or (version == end["reservoirVersion"] and end["index"] >= 0)
+        if was_read and commit.stops_stream(flags):
+            return f"version {version} changed or deleted rows, which would stop the deployed query"
+    paths = _files_at_risk(commits.values(), flags, is_initial=start["isStartingVersion"])
+    if not all(in_parallel(lambda path: _exists(log, path), paths)):
+        return "files that were read after the point have been deleted, probably by VACUUM"
+    return ""
+
+
+def _read_commits(session: SparkSession, table: Folder, first: int, last: int) -> dict[int, _Commit]:
+    """The commits in this range that the log still has. Spark reads them, since a week can have very many."""
+    pattern = f"{glob_escaped(table.url('_delta_log'))}/{'[0-9]' * 20}.json"
+    name = F.col("_metadata.file_name")
+    actions = session.read.schema(_ACTIONS).json(pattern, mode="FAILFAST")
+    actions = actions.where(name.between(f"{first:020}.json", f"{last:020}.json")).select(name, "*")
+    commits: dict[int, _Commit] = {}
+    for file_name, add, remove, change, metadata in actions.toLocalIterator():
+        commit = commits.setdefault(int(file_name.removesuffix(".json")), _Commit())
+        if add and add.dataChange:
+            commit.added |= _files_of(add)
+        if remove:
+            commit.unlisted |= _files_of(remove)
+        if remove and remove.dataChange:
+            commit.removed |= _files_of(remove)
+        if change:
+            commit.changes.add(change.path)
+        if metadata:
+            commit.schema = metadata.schemaString
+    return commits
+
+
+def _files_of(action: Row) -> set[_File]:
+    if (vector := action.deletionVector) is None or vector.storageType == _INLINE:
+        return {action.path}
+    return {action.path, _Vector(vector.storageType, vector.pathOrInlineDv)}
+
+
+def _files_at_risk(commits: Collection[_Commit], flags: Collection[str], *, is_initial: bool) -> set[_File]:
+    """The files that a replay may read and that are no longer part of the table, so that VACUUM may have deleted them."""
+    unlisted = {path for commit in commits for path in commit.unlisted}
+    changes = {path for commit in commits for path in commit.changes}
+    needed = {path for commit in commits for path in commit.read_files(flags)}
+    return (needed & changes) | (unlisted if is_initial else needed & unlisted)
+
+
+def _exists(log: DeltaLog, file: _File) -> bool:
+    session, folder = log.session, log.folder
+    if isinstance(file, _Vector):
+        return Folder(session, deletion_vector_url(log, *file)).exists("")
+    # A shallow clone lists its files by their URLs.
+    if urlparse(file).scheme:
+        return Folder(session, folder.decoded(file)).exists("")
+    return folder.exists(unquote(file))
+
+
+def _is_readable_as(old: Any, new: Any) -> bool:
+    """Whether the type `new`, as JSON, differs from `old` at most by added fields."""
+    if isinstance(old, str) or isinstance(new, str) or old["type"] != new["type"]:
+        return bool(old == new)
+    if old["type"] == "struct":
+        types = {each["name"]: each["type"] for each in new["fields"]}
+        return all(_is_readable_as(each["type"], types.get(each["name"], "")) for each in old["fields"])
+    return all(_is_readable_as(old[part], new[part]) for part in ("elementType", "keyType", "valueType") if part in old)

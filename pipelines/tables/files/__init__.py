@@ -1,0 +1,1 @@
+"""The folders of Spark's file sink, and of a function's appends of files."""

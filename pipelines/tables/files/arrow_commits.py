@@ -1,0 +1,29 @@
+"""Commits the files of a batch through the JVM's own code for `_spark_metadata`, which accepts a batch once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from pipelines.tables.base import CommitFiles
+from pipelines.tables.batch import Delivery
+from pipelines.tables.files.log import FileLog
+
+
+class FileAppends:
+    """Appends batches to the log of Spark's file sink. Without an `owner`, "pipeline/query", they keep their ids."""
+
+    needs_empty_file = True
+
+    def __init__(self, open_log: Callable[[], FileLog], owner: str | None) -> None:
+        # Opening the log creates its folder, which a deploy must not do.
+        self._open_log = open_log
+        self._owner = owner
+
+    def why_spark_writes(self) -> str:
+        return ""
+
+    def begin(self, delivery: Delivery) -> CommitFiles | None:
+        log = self._open_log()
+        log_id = delivery.batch_id if self._owner is None else log.claim(self._owner, delivery)
+        return partial(log.add, log_id) if log_id > log.last() else None

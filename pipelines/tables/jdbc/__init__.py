@@ -1,0 +1,1 @@
+"""Tables of PostgreSQL, MariaDB and MySQL."""

@@ -1,0 +1,92 @@
+"""A table as the source or the static side of a streaming query, for the formats that `has_versions`.
+
+An offset is the JSON that Spark logs for such a source. An index is the JVM's `FileIndex` in a plan.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from pyspark.sql import SparkSession
+
+from pipelines.spark.hadoop import Folder
+from pipelines.tables.delta import source as delta
+from pipelines.tables.delta.log import DeltaLog, existing_log
+from pipelines.tables.formats import CommitLog, format_named
+
+# Stands for a source's last offset if no checkpoint has it: the query may have read all of the table.
+WHOLE_TABLE = {"reservoirVersion": sys.maxsize}
+_DESCRIPTION = re.compile(r"DeltaSource\[(.+)\]")
+_Offset = Mapping[str, Any]
+
+
+class SourceTable:
+    """The table at `path`, from which a query streams. `flags` are the names of its options that are true, in lower case."""
+
+    def __init__(self, session: SparkSession, path: str, flags: Collection[str]) -> None:
+        self._log = existing_log(session, path=path)
+        self._flags = flags
+
+    def has(self, offset: _Offset) -> bool:
+        """Whether the offset is of this table, and not of another, or of one that was here before."""
+        return self._log is not None and self._log.snapshot().metadata().id() == offset["reservoirId"]
+
+    def why_unreadable(self, start: _Offset, end: _Offset) -> str:
+        """Why the query cannot read all between these two offsets again; empty if it can."""
+        assert self._log is not None
+        return delta.why_unreadable(self._log, self._flags, start, end)
+
+    def expiry_ms(self, offset: _Offset) -> int | None:
+        """From when the table may delete the log that follows the offset; None if it never does."""
+        assert self._log is not None
+        return delta.log_expiry_ms(self._log, next_version(offset))
+
+
+def next_version(offset: _Offset) -> int:
+    """The first version that is not wholly read."""
+    return int(offset["reservoirVersion"])
+
+
+def starts_at_end(format_name: str, options: Mapping[str, str]) -> bool:
+    """Whether a stream without a checkpoint leaves out the rows that are there. One of an unknown format may."""
+    found = format_named(format_name)
+    if found.has_versions:
+        return options.get("startingversion", "").strip().lower() == "latest"
+    return found.log is CommitLog.NONE
+
+
+def unread_since(session: SparkSession, progress: Mapping[str, Any]) -> float | None:
+    """The Unix time of the oldest commit that a source has not read, given its part of Spark's progress report.
+
+    Infinite if there is none, or if it has no versions. None while it reads the rows that the table had at first.
+    """
+    found = _DESCRIPTION.fullmatch(progress["description"])
+    if found is None or not (end := progress["endOffset"]):
+        return math.inf
+    if end["isStartingVersion"]:
+        return None
+    commit = Folder(session, found[1]).size_and_time(f"_delta_log/{next_version(end):020}.json")
+    return math.inf if commit is None else commit[1] / 1000
+
+
+def has_versions(index: Any) -> bool:
+    """Whether a static side's files are those of a table with versions."""
+    # Delta's classes are in the script's own class loader.
+    return bool(index.getClass().getSimpleName() == "TahoeLogFileIndex")
+
+
+def is_fixed_version(index: Any) -> bool:
+    """Whether a static side is one version of such a table."""
+    return has_versions(index) and bool(index.isTimeTravelQuery())
+
+
+def has_changed_rows(session: SparkSession, index: Any, since_ms: int) -> bool:
+    """Whether the rows of a static side that `has_versions` may have changed since this time."""
+    entry = index.catalogTableOpt()
+    name = entry.get().identifier().quotedString() if entry.isDefined() else None
+    log = existing_log(session, name=name) if name else None
+    return delta.has_changed_rows(log or DeltaLog(session, path=index.path().toString()), since_ms)

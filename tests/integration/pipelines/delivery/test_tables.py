@@ -1,0 +1,152 @@
+"""The contract of `pipelines.tables` for each format, and what only Delta has. `tests/release/iceberg` has Iceberg's."""
+
+from contextlib import closing
+
+import pytest
+
+from pipelines.delivery.callback import GuardedCallback
+from pipelines.plan.refs import SinkKind, SinkRef
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.lineage import replay_verdict, target_location
+from pipelines.tables.base import TableSpec
+from pipelines.tables.checkpoints import last_written, require_no_skipping
+from pipelines.tables.marks import restorable_sink
+from pipelines.tables.open import open_marked
+from pipelines.tables.owner import identity_of
+from statestore.errors import InvalidInput
+from tests.support.delivery.restores import SCHEMA, EngineSink, SparkSink
+from tests.support.delivery.table_contract import COLUMNS, Subject, TableContract
+from tests.support.sinks import numbers
+
+
+def at_path(session, kind, path, rejects):
+    def rows():
+        return numbers(
+            session.read.format(kind).schema(SCHEMA).load(path) if kind != "delta" else session.read.load(path, kind)
+        )
+
+    return Subject(session, TableSpec(kind, {"path": path}), rows, rejects)
+
+
+def by_name(session, name, rejects):
+    return Subject(session, TableSpec("delta", {}, name), lambda: numbers(session.table(name)), rejects)
+
+
+@pytest.fixture
+def managed(session, unique):
+    """The name of a catalog-managed table. Its coordinator copies only every third commit to the table's log."""
+    java = session._jvm
+    commits = java.org.apache.spark.sql.delta.coordinatedcommits
+    if commits.CatalogOwnedCommitCoordinatorProvider.getBuilder("spark_catalog").isEmpty():
+        builder = commits.InMemoryCommitCoordinatorBuilder(3)
+        commits.CatalogOwnedCommitCoordinatorProvider.registerBuilder("spark_catalog", builder)
+    # Otherwise only Unity Catalog may create one. With this property, Delta would also allow access by path.
+    java.System.setProperty("spark.testing", "true")
+    try:
+        session.sql(
+            f"CREATE TABLE {unique} ({COLUMNS}) USING delta TBLPROPERTIES ('delta.feature.catalogManaged' = 'supported')"
+        )
+    finally:
+        java.System.clearProperty("spark.testing")
+    return unique
+
+
+class TestDelta(TableContract):
+    @pytest.fixture
+    def subject(self, session, tmp_path):
+        return at_path(session, "delta", str(tmp_path / "table"), {})
+
+
+@pytest.mark.full
+class TestDeltaByName(TableContract):
+    @pytest.fixture
+    def subject(self, session, unique):
+        session.sql(f"CREATE TABLE {unique} ({COLUMNS}) USING delta")
+        return by_name(session, unique, {})
+
+
+class TestCatalogManagedDelta(TableContract):
+    @pytest.fixture
+    def subject(self, session, managed):
+        return by_name(session, managed, dict.fromkeys(("backfill", "rewind"), "catalog-managed"))
+
+
+class TestParquet(TableContract):
+    @pytest.fixture
+    def subject(self, session, tmp_path):
+        return at_path(session, "parquet", str(tmp_path / "files"), {})
+
+
+@pytest.mark.full
+class TestCsv(TableContract):
+    @pytest.fixture
+    def subject(self, session, tmp_path):
+        return at_path(session, "csv", str(tmp_path / "files"), {"backfill": "csv files cannot be rewritten"})
+
+
+class TestJdbc(TableContract):
+    @pytest.fixture
+    def subject(self, session, postgres, unique):
+        def rows():
+            return [n for (n,) in postgres.sql(f"SELECT n FROM {unique} ORDER BY n")]
+
+        postgres.sql(f"CREATE TABLE {unique} ({COLUMNS})")
+        spec = TableSpec("jdbc", {**postgres.jdbc, "dbtable": unique})
+        return Subject(session, spec, rows, {"rewind": "only from Delta and from file sinks"}, has_sink=False)
+
+
+def test_a_query_on_spark_restarts_into_a_catalog_managed_table(session, managed, tmp_path):
+    sink = SparkSink(session, "delta", "", tmp_path, options={}, table=managed)
+    sink.write([1])
+    session._jvm.org.apache.spark.sql.delta.DeltaLog.clearCache()
+    require_no_skipping(session, sink.writer, sink.checkpoint)
+    assert 0 == last_written(session, sink.writer, sink.checkpoint)
+    sink.write([2])
+    assert [1, 2] == numbers(session.table(managed))
+    assert "catalog-managed" in replay_verdict(session.readStream.format("rate").load(), sink.writer, str).sink_obstacle
+    # Its mark rejects a rewind also where only the table's URL is known.
+    mark = sink.mark(batch=1)
+    with pytest.raises(InvalidInput, match="catalog-managed"):
+        open_marked(session, mark).restorable().check(mark, "p/q", None)
+
+
+def test_a_backfill_and_a_rewind_agree_on_who_has_written(session, tmp_path):
+    table = EngineSink(session, "delta", tmp_path / "table")
+
+    def append(owner, identity, *some):
+        with closing(
+            GuardedCallback(lambda rows, _: rows.write.save(table.path, "delta", "append"), owner=owner)
+        ) as call:
+            call.run(table.frame(*some), 0, identity)
+
+    table.write([1])
+    mark = table.mark()
+    append("p/q", table.identity, 6)
+    table.backfill(7)
+    table.check(mark)
+    append("p/other", identity_of("other"), 8)
+    with pytest.raises(InvalidInput, match="another writer"):
+        table.backfill(7)
+    with pytest.raises(InvalidInput, match="another writer"):
+        table.check(mark)
+
+
+def test_a_rewinds_plan_warns_of_the_change_feed_and_of_commits_that_s3_does_not_guard(session, tmp_path):
+    table = EngineSink(session, "delta", tmp_path / "table")
+    table.session.conf.set("spark.databricks.delta.properties.defaults.enableChangeDataFeed", "true")
+    # The log store that this version of Delta uses for S3, on a local disk.
+    conf, setting = session._jvm.org.apache.spark.SparkEnv.get().conf(), "spark.delta.logStore.file.impl"
+    conf.set(setting, "io.delta.storage.S3SingleDriverLogStore")
+    try:
+        table.write([1])
+        with jvm.active(table.session):
+            unguarded, feed = restorable_sink(table.session, table.writer).restorable().warnings()
+    finally:
+        conf.remove(setting)
+    assert "overwrite each other's commit" in unguarded and "after an OPTIMIZE" in feed
+
+
+def test_a_functions_relative_path_is_not_taken_for_the_name_of_a_table(session):
+    location = target_location(session, SinkRef(SinkKind.PATH, "delta", "orders"))
+    assert location == target_location(session, SinkRef(SinkKind.PATH, "files", "orders"))
+    assert location != target_location(session, SinkRef(SinkKind.TABLE, "delta", "orders"))
