@@ -76,7 +76,7 @@ def test_a_sql_pipeline_is_repaired_by_hand(user, broker):
     assert "A rewind reaches back to" in user.read("rollforward snapshots list sales")
     user.run(f"rollforward rewind sales --query totals --at {stopped.isoformat()} --yes")
     assert {"north": 5, "south": 2} == totals()
-    assert "Rewound." in user.run("rollforward recover sales --query totals --to-batch 0")
+    assert "Continue from there" in user.run("rollforward recover sales --query totals --to-batch 0")
     assert {"north": 5, "south": 2} == totals()
 
     # The stores are lost too.

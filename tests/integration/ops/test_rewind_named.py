@@ -61,7 +61,7 @@ class Shop(ScriptWorld):
         return value
 
     def cli(self, *words):
-        with patch("ops.cli.rewind.settings_of_here", lambda: self.settings):
+        with patch("ops.cli.work.settings_of_here", lambda: self.settings):
             return CliRunner().invoke(app, ["rewind", self.name, *words])
 
 

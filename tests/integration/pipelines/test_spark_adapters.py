@@ -11,6 +11,7 @@ from pipelines.spark import arrow_frames, frames, hadoop, java, jvm, streams
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.task_log import hide_task_failures
 from pipelines.spark.try_eval import try_eval
+from pipelines.tables import catalog
 
 
 def test_values_of_the_jvm(script_spark):
@@ -60,13 +61,13 @@ def test_paths_with_special_characters(script_spark, tmp_path):
 
 
 def test_locations_of_tables(script_spark):
-    assert hadoop.catalog_of(script_spark, "db.`a.b`") == ("spark_catalog", ["db", "a.b"])
-    assert hadoop.database_folder(script_spark, "missing") == ""
-    warehouse = hadoop.Folder(script_spark, hadoop.database_folder(script_spark, "default"))
+    assert catalog.catalog_of(script_spark, "db.`a.b`") == ("spark_catalog", ["db", "a.b"])
+    assert catalog.database_folder(script_spark, "missing") == ""
+    warehouse = hadoop.Folder(script_spark, catalog.database_folder(script_spark, "default"))
     warehouse.write("left_over/file")
-    assert hadoop.existing_table_folder(script_spark, "left_over") == warehouse.url("left_over")
+    assert catalog.existing_table_folder(script_spark, "left_over") == warehouse.url("left_over")
     warehouse.delete("left_over")
-    assert not any(hadoop.existing_table_folder(script_spark, name) for name in ("left_over", "missing.t", "a.b.c.d"))
+    assert not any(catalog.existing_table_folder(script_spark, name) for name in ("left_over", "missing.t", "a.b.c.d"))
 
 
 def test_a_streaming_query(script_spark, tmp_path):

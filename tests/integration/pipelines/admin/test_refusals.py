@@ -88,7 +88,7 @@ def test_point_in_time_reads_need_a_store_and_transactions_and_allow_windows() -
 def test_a_query_whose_results_might_not_be_rewritten_cannot_be_rewound(
     query: Query, partitions: int, why: str
 ) -> None:
-    with pytest.raises(InvalidInput, match="cannot be rewound") as refused:
+    with pytest.raises(InvalidInput, match="cannot go back") as refused:
         require_rewritable(query, source_partitions=partitions)
     assert why in str(refused.value.fields["reason"])
     assert "clone the pipeline" in refused.value.hint

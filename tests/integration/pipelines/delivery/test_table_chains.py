@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from pipelines.plan.refs import SinkKind, SinkRef
 from pipelines.scripts.compiler.lineage import location_of, target_location, with_lineage
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
 from pipelines.tables.writer import Writer
@@ -68,7 +69,7 @@ def test_a_table_has_one_location_by_name_and_by_path(session, settings, unique,
     record = QueryRecord("q", SPARK, "", "", "", "", "")
     for frame in (by_path, session.readStream.table(unique)):
         assert (f"file://{path}",) == with_lineage(record, frame, Writer("noop"), settings, str).tables
-    assert f"file://{path}" == target_location(session, "table", unique)
+    assert f"file://{path}" == target_location(session, SinkRef(SinkKind.TABLE, "", unique))
 
 
 def test_a_location_has_no_login():

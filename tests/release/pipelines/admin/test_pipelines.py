@@ -219,7 +219,7 @@ def test_a_table_aggregation_is_cloned_with_its_rows_contributions(kafka: str, u
         tasks = [dict(version.entries(spec)) for spec in copy.task_specs(written.settings.states)]
     found = [{key: value[8:] for key, value in entries.items()} for entries in tasks]
     assert [{row_of: b"elsewhere"}, {group: b"1", row_of: group}] == found
-    with pytest.raises(InvalidInput, match="cannot be rewound"):
+    with pytest.raises(InvalidInput, match="cannot go back"):
         recover_at(written.deployed, written.settings, written.registry, batch=0, at_ms=None)
     written.registry.close()
 

@@ -248,8 +248,8 @@ def test_a_scripts_results_have_assets_and_the_sensor_reloads_when_its_driver_mo
 
 @pytest.mark.full
 def test_the_command_backfills_the_other_queries_if_one_is_rejected_and_names_those_it_skips(world, asked, monkeypatch):
-    monkeypatch.setattr("ops.cli.backfill.settings_of_here", settings_now)
-    monkeypatch.setattr("ops.cli.backfill.registry_of", lambda _settings: closing(world.registry))
+    monkeypatch.setattr("ops.cli.work.settings_of_here", settings_now)
+    monkeypatch.setattr("ops.cli.work.registry_of", lambda _settings: closing(world.registry))
     deploy(world, *QUERIES)
     command = ["backfill", "p", "--from", "2013-01-01", "--to", "2013-01-02"]
     done = CliRunner().invoke(app, command)
