@@ -154,14 +154,15 @@ def run_backfill(
         ChosenQueries([query]),
         on_asked=lambda request: log.info(f"Sent request {request} to the driver of {pipeline}."),
     )
+    # The corrections stay committed if only the wait for a sink has failed.
+    for done in outcome.done:
+        counts = ", ".join(f"{name} {count}" for name, count in done.shown_counts.items())
+        log.info(f"{query.name}, {done.period_from} to {done.period_to}: {counts}.")
+        if done.warning:
+            log.warning(done.warning)
     if outcome.failures:
         raise outcome.failures[0]
-    (done,) = outcome.done
-    counts = ", ".join(f"{name} {count}" for name, count in done.shown_counts.items())
-    log.info(f"{query.name}, {done.period_from} to {done.period_to}: {counts}.")
-    if done.warning:
-        log.warning(done.warning)
-    return done
+    return outcome.done[0]
 
 
 def metadata_of(done: "BackfillResult") -> dict[str, Any]:

@@ -16,6 +16,7 @@ from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink
 from pipelines.delivery.writes.failed import FailedWrites
 from pipelines.spark.frames import cloned
+from pipelines.spark.scala import active
 from pipelines.tables.arrow.support import why_driver_cannot_write
 from pipelines.tables.batch import Delivery
 from pipelines.tables.formats import format_named
@@ -83,7 +84,8 @@ class CallbackSink:
         self._rows.take_count()
         frame = self._rows.frame(self._session, delivery)
         try:
-            self._callback.run(frame, delivery.batch_id, delivery.identity, planned_ms=delivery.planned_ms)
+            with active(self._session):
+                self._callback.run(frame, delivery.batch_id, delivery.identity, planned_ms=delivery.planned_ms)
         except Exception as error:
             raise sink_failed(error, delivery, self._callback.secrets) from error
         return self._rows.take_count()

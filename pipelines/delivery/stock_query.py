@@ -28,6 +28,7 @@ from pipelines.delivery.base import sink_failed
 from pipelines.delivery.rows import DeliveredRows, tickets_of
 from pipelines.spark.frames import analyzed, cloned
 from pipelines.spark.java import temporary_folder
+from pipelines.spark.scala import active
 from pipelines.spark.streams import stop_query
 from pipelines.tables.base import Table, TableSpec
 from pipelines.tables.batch import Delivery, SinkFailed
@@ -102,10 +103,11 @@ class StockQuerySink:
         if self._written == (delivery.identity, delivery.batch_id):
             return 0
         try:
-            self.open()
-            if (running := self._query_for(delivery)) is not None:
-                self._run(running, delivery)
-            self._table.after_batch(delivery.identity, self._script_session)
+            with active(self._session):
+                self.open()
+                if (running := self._query_for(delivery)) is not None:
+                    self._run(running, delivery)
+                self._table.after_batch(delivery.identity, self._script_session)
         except Exception as error:
             # A memory sink's rows live in its query.
             if not (self._is_memory and self._running and self._running.query.isActive()):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -73,3 +74,22 @@ def option(value: Any = None) -> Any:
 def is_instance(node: Any, name: str) -> bool:
     """Whether a JVM object is an instance of the named class below `org.apache.spark.sql`."""
     return bool(java_class(_SQL + name)._java_lang_class.isInstance(node))
+
+
+@contextmanager
+def active(session: SparkSession) -> Iterator[None]:
+    """Make this the thread's active Spark session within the block.
+
+    Catalyst's rules and the choice of a catalog read their settings from that session, and a new thread has none.
+    Physical nodes keep a reference to it.
+    """
+    sessions = sql_object("classic.SparkSession")
+    before = sessions.getActiveSession()
+    sessions.setActiveSession(session._jsparkSession)
+    try:
+        yield
+    finally:
+        if before.isDefined():
+            sessions.setActiveSession(before.get())
+        else:
+            sessions.clearActiveSession()

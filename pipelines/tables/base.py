@@ -52,10 +52,6 @@ class ArrowCommits(Protocol):
     # Whether a batch without rows needs a file too, unless the sink is partitioned.
     needs_empty_file: bool
 
-    def why_spark_writes(self) -> str:
-        """Why the table, as it is now, needs Spark's writer; empty if it does not."""
-        ...
-
     def begin(self, delivery: Delivery) -> CommitFiles | None:
         """Begin the batch's commit. None if the table holds the batch already. Raises `NeedsSparkWriter`."""
         ...
@@ -145,8 +141,15 @@ class Table:
     def skip_batches(self, through: int) -> None:
         """Make it accept the batch after this one, although it will not get those up to it."""
 
+    def why_spark_writes(self, schema: StructType, writer: Writer) -> str:
+        """Why the table, as it is now, needs Spark's writer in place of `arrow_commits`; empty if it does not."""
+        return ""
+
     def arrow_commits(self, schema: StructType, writer: Writer, owner: str | None) -> ArrowCommits:
-        """For a format that `has_arrow_writer`. Without an `owner`, the batch ids are those of Spark's checkpoint."""
+        """For a format that `has_arrow_writer`. Without an `owner`, the batch ids are those of Spark's checkpoint.
+
+        Like Spark's own sink, this may create the folder.
+        """
         raise NotImplementedError
 
     # As the target of a `foreachBatch` function.

@@ -10,6 +10,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.spark.hadoop import Folder
 from pipelines.spark.java import items
+from pipelines.spark.scala import active
 from pipelines.tables.base import TableSpec
 from pipelines.tables.formats import format_named, is_file_format, names_table
 
@@ -33,7 +34,16 @@ def catalog_of(session: SparkSession, table: str) -> tuple[str, list[str]]:
     manager = state.catalogManager()
     if len(parts) > 1 and manager.isCatalogRegistered(parts[0]):
         return parts[0], parts[1:]
-    return manager.currentCatalog().name(), parts
+    with active(session):
+        return manager.currentCatalog().name(), parts
+
+
+def load_table(session: SparkSession, table: str) -> Any:
+    """The JVM's `Table` of this name, as its catalog gives it."""
+    state = session._jsparkSession.sessionState()
+    with active(session):
+        name = state.analyzer().CatalogAndIdentifier().unapply(state.sqlParser().parseMultipartIdentifier(table)).get()
+        return name._1().loadTable(name._2())
 
 
 def database_folder(session: SparkSession, database: str) -> str:

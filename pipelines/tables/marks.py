@@ -8,6 +8,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.config.masking import without_secrets
 from pipelines.spark.hadoop import Folder
+from pipelines.spark.scala import active
 from pipelines.tables.base import Table
 from pipelines.tables.catalog import written_location
 from pipelines.tables.formats import CommitLog, format_named
@@ -36,12 +37,13 @@ def mark_sink(
     identity: the id under which the query writes.
     batch: for a query on Spark, the last batch to include. Without it, the query must be between two batches.
     """
-    if (table := restorable_sink(session, writer)) is None:
-        return None
-    log, url = marked_location(table)
-    if not url:
-        return None
-    sink = table.restorable()
-    fields = sink.mark(identity, batch)
-    sink.collect(retention_s)
+    with active(session):
+        if (table := restorable_sink(session, writer)) is None:
+            return None
+        log, url = marked_location(table)
+        if not url:
+            return None
+        sink = table.restorable()
+        fields = sink.mark(identity, batch)
+        sink.collect(retention_s)
     return {"log": log.value, "url": without_secrets(url), "identity": identity, **fields}

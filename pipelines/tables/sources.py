@@ -13,10 +13,13 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
+from pipelines.config.masking import without_secrets
+from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from pipelines.tables.delta import source as delta
-from pipelines.tables.delta.log import DeltaLog, existing_log
+from pipelines.tables.delta.log import DeltaLog, existing_log, needs_name
 from pipelines.tables.formats import CommitLog, format_named
+from statestore.errors import InvalidInput
 
 # Stands for a source's last offset if no checkpoint has it: the query may have read all of the table.
 WHOLE_TABLE = {"reservoirVersion": sys.maxsize}
@@ -28,12 +31,20 @@ class SourceTable:
     """The table at `path`, from which a query streams. `flags` are the names of its options that are true, in lower case."""
 
     def __init__(self, session: SparkSession, path: str, flags: Collection[str]) -> None:
-        self._log = existing_log(session, path=path)
+        """Raises `InvalidInput` if its folder does not tell which commits count."""
+        try:
+            self._log = existing_log(session, path=path)
+            self._id = None if self._log is None else self._log.snapshot().metadata().id()
+        except CALL_ERRORS as error:
+            if not needs_name(error):
+                raise
+            reason = "a source table is catalog-managed, so Rollforward cannot check that it can be read again"
+            raise InvalidInput(reason, table=without_secrets(path)) from error
         self._flags = flags
 
     def has(self, offset: _Offset) -> bool:
         """Whether the offset is of this table, and not of another, or of one that was here before."""
-        return self._log is not None and self._log.snapshot().metadata().id() == offset["reservoirId"]
+        return bool(self._id == offset["reservoirId"])
 
     def why_unreadable(self, start: _Offset, end: _Offset) -> str:
         """Why the query cannot read all between these two offsets again; empty if it can."""
@@ -69,8 +80,8 @@ def unread_since(session: SparkSession, progress: Mapping[str, Any]) -> float | 
         return math.inf
     if end["isStartingVersion"]:
         return None
-    commit = Folder(session, found[1]).size_and_time(f"_delta_log/{next_version(end):020}.json")
-    return math.inf if commit is None else commit[1] / 1000
+    written_ms = delta.commit_time_ms(Folder(session, found[1]), next_version(end))
+    return math.inf if written_ms is None else written_ms / 1000
 
 
 def has_versions(index: Any) -> bool:
@@ -89,4 +100,7 @@ def has_changed_rows(session: SparkSession, index: Any, since_ms: int) -> bool:
     entry = index.catalogTableOpt()
     name = entry.get().identifier().quotedString() if entry.isDefined() else None
     log = existing_log(session, name=name) if name else None
-    return delta.has_changed_rows(log or DeltaLog(session, path=index.path().toString()), since_ms)
+    # An entry need not name its catalog, so its name may find another table.
+    if log is None or log.java.dataPath() != index.deltaLog().dataPath():
+        log = DeltaLog(session, path=index.path().toString())
+    return delta.has_changed_rows(log, since_ms)

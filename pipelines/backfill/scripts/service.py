@@ -35,6 +35,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.standing_warnings import UNSAFE_WRITE, StandingWarning, StandingWarnings
 from pipelines.metastore.validate import deployed_body
 from pipelines.plan.backfills import backfill_plans
+from pipelines.plan.refs import SinkKind
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.deployment.definition import BACKFILL_FIELDS, Script
@@ -232,8 +233,8 @@ class ScriptBackfills:
 
     def _written_topics(self) -> list[str]:
         queries = [query for row in self._registry.pipelines() for query in (row.script or {}).get("queries", ())]
-        seen = (target for query in queries for kind, target, *_ in query.get("writes", ()) if kind == "kafka")
-        return [*(query["topic"] for query in queries if query["topic"]), *(each.rpartition(" ")[2] for each in seen)]
+        seen = (ref.target for query in queries for ref in written_refs(query) if ref.kind is SinkKind.TOPIC)
+        return [topic for topic in (*(query["topic"] for query in queries), *seen) if topic]
 
     def _require_newest(self) -> None:
         row = self._registry.driver(self._row.name)

@@ -42,7 +42,4 @@ def engine_steps(compiled: CompiledQuery, frame: DataFrame, writer: Writer) -> s
 def why_spark_writes_now(frame: DataFrame, writer: Writer) -> str:
     """Why the sink, or the Delta table as it is now, needs Spark's writer; empty if neither does."""
     session, schema = frame.sparkSession, frame.schema
-    return (
-        why_spark_writes(session, schema, writer)
-        or open_sink(session, writer).arrow_commits(schema, writer, None).why_spark_writes()
-    )
+    return why_spark_writes(session, schema, writer) or open_sink(session, writer).why_spark_writes(schema, writer)

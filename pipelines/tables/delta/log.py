@@ -12,12 +12,14 @@ from typing import Any
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.spark.hadoop import Folder
-from pipelines.spark.java import items, private_field
-from pipelines.spark.scala import java_class, option, sql_object, substitution
+from pipelines.spark.java import items, java_causes, private_field
+from pipelines.spark.scala import is_instance, java_class, option, sql_object, substitution
+from pipelines.tables.catalog import load_table
 
 _COMMITS_MAX = 1000
 CATALOG_MANAGED = "the Delta table is catalog-managed, and Rollforward only appends to such a table"
 CATALOG_MANAGED_HINT = "correct its rows with SQL; `rollforward backfill --into` gives you the right ones"
+_NEEDS_NAME = "DELTA_PATH_BASED_ACCESS_TO_CATALOG_MANAGED_TABLE_BLOCKED"
 _CATALOG_FEATURES = {"catalogManaged", "catalogOwned-preview"}
 
 
@@ -50,8 +52,8 @@ class DeltaLog:
                 java_session, Folder(session, path, options).path(""), substitution(self._options)
             )
             return
-        table = _tables().forName(java_session, name)
-        self.catalog_entry = private_field(table, "table").catalogTable()
+        table = _named_table(session, name)
+        self.catalog_entry = table.catalogTable()
         self.java = table.deltaLog()
         if self._options and self.catalog_entry.isDefined():
             self.java = logs.forTable(java_session, self.catalog_entry.get(), substitution(self._options))
@@ -73,7 +75,7 @@ class DeltaLog:
         """The table's rows."""
         if self._name is None:
             return self.session.read.format("delta").load(self.folder.url())
-        return DataFrame(_tables().forName(self.session._jsparkSession, self._name).toDF(), self.session)
+        return DataFrame(self.session._jsparkSession.table(self._name), self.session)
 
     def is_catalog_managed(self) -> bool:
         """Whether its catalog decides which commits count."""
@@ -101,10 +103,25 @@ def _tables() -> Any:
     return java_class("io.delta.tables.DeltaTable")
 
 
+def _named_table(session: SparkSession, name: str) -> Any:
+    """Delta's `DeltaTableV2` for a name, from the catalog in which Spark finds it."""
+    table = load_table(session, name)
+    if is_instance(table, "delta.catalog.DeltaTableV2"):
+        return table
+    # The session's catalog is not Delta's. `forName` looks there, whichever catalog is the current one.
+    return private_field(_tables().forName(session._jsparkSession, name), "table")
+
+
 def existing_log(session: SparkSession, *, path: str = "", name: str | None = None) -> DeltaLog | None:
     """The log of the table with this name, or else at this path; None if there is no such table yet."""
     exists = _tables().isDeltaTable(session._jsparkSession, path) if name is None else session.catalog.tableExists(name)
     return DeltaLog(session, path=path, name=name) if exists else None
+
+
+def needs_name(error: Exception) -> bool:
+    """Whether Delta has refused to open a catalog-managed table by its path."""
+    refusals = (cause for cause in java_causes(error) if is_instance(cause, "delta.DeltaIllegalStateException"))
+    return any(refusal.getErrorClass() == _NEEDS_NAME for refusal in refusals)
 
 
 def committed_version(log: DeltaLog | None, application: str) -> int:

@@ -18,6 +18,7 @@ from pipelines.tables.delta.log import DeltaLog, deletion_vector_url
 _FILE = "STRUCT<path: STRING, dataChange: BOOLEAN, deletionVector: STRUCT<storageType: STRING, pathOrInlineDv: STRING>>"
 _ACTIONS = f"add {_FILE}, remove {_FILE}, cdc STRUCT<path: STRING>, metaData STRUCT<schemaString: STRING>"
 _INLINE = "i"
+_STAGED = "_delta_log/_staged_commits"
 _CHANGE_FEED = frozenset({"readchangefeed", "readchangedata"})
 _PASSES_CHANGES = _CHANGE_FEED | {"skipchangecommits", "ignorechanges", "ignorefiledeletion"}
 
@@ -56,6 +57,15 @@ class _Commit:
         """Whether a stream with these options fails here."""
         is_ignored = "ignoredeletes" in flags and not self.added
         return bool(self.removed) and _PASSES_CHANGES.isdisjoint(flags) and not is_ignored
+
+
+def commit_time_ms(table: Folder, version: int) -> int | None:
+    """When a version was written; None if it has not been. A catalog's newest commits are only staged in the log."""
+    prefix = f"{version:020}."
+    status = table.size_and_time(f"_delta_log/{prefix}json")
+    if status is None and (staged := [name for name in table.names(_STAGED) if name.startswith(prefix)]):
+        status = table.size_and_time(f"{_STAGED}/{staged[0]}")
+    return None if status is None else status[1]
 
 
 def log_expiry_ms(log: DeltaLog, version: int) -> int | None:

@@ -50,6 +50,9 @@ class DeltaTable(Table):
         require_no_later_batch(delivery.batch_id, last=self.last_batch(delivery.identity))
         return False
 
+    def why_spark_writes(self, schema: StructType, writer: Writer) -> str:
+        return DeltaAppends(self.session, schema, writer).why_spark_writes()
+
     def arrow_commits(self, schema: StructType, writer: Writer, owner: str | None) -> ArrowCommits:
         return DeltaAppends(self.session, schema, writer)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from pipelines.tables.base import CommitFiles
@@ -15,15 +14,11 @@ class FileAppends:
 
     needs_empty_file = True
 
-    def __init__(self, open_log: Callable[[], FileLog], owner: str | None) -> None:
-        # Opening the log creates its folder, which a deploy must not do.
-        self._open_log = open_log
+    def __init__(self, log: FileLog, owner: str | None) -> None:
+        self._log = log
         self._owner = owner
 
-    def why_spark_writes(self) -> str:
-        return ""
-
     def begin(self, delivery: Delivery) -> CommitFiles | None:
-        log = self._open_log()
+        log = self._log
         log_id = delivery.batch_id if self._owner is None else log.claim(self._owner, delivery)
         return partial(log.add, log_id) if log_id > log.last() else None

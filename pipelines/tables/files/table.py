@@ -56,7 +56,7 @@ class FileTable(Table):
             reach("spark-rewind.sink-padded")
 
     def arrow_commits(self, schema: StructType, writer: Writer, owner: str | None) -> ArrowCommits:
-        return FileAppends(lambda: self._log, owner)
+        return FileAppends(self._log, owner)
 
     def append_target(self, write: Write, call: Call) -> FrameTarget:
         return FilesTarget(write, call)

@@ -116,7 +116,7 @@ def test_a_query_that_selects_by_the_clock_is_spared_or_accepted_by_name(shop, p
     with patch.object(Client, "begin") as begin:
         named = {"queries": ["recent"], "allow_differences": ["recent"]}
         Client("http://unused", token="unused").rewind(shop.name, before_revision=2, dry_run=True, **named)
-    plan = RewindIn(**begin.call_args.args[1]).run(Work("", *shop.target[:2], shop.row, print))
+    plan = RewindIn(**begin.call_args.args[1]).run(Work(*shop.target))
     assert (["recent"], [recent]) == ([each["query"] for each in plan["queries"]], plan["request"]["allow_differences"])
 
     monkeypatch.setattr("ops.dagster.undoing.settings_now", lambda: shop.settings)

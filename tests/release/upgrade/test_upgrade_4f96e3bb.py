@@ -55,7 +55,9 @@ class Lake:
     def backfill_even_numbers(self, suffix=""):
         for kind in KINDS:
             period = ("--from", "1970-01-02", "--to", "1970-01-03")
-            self.working_tree.cli("backfill", self.name, "--query", kind + suffix, *period, "--json")
+            # The script's filter is another one in each run.
+            query = ("--query", kind + suffix, "--allow-differences", kind + suffix)
+            self.working_tree.cli("backfill", self.name, *query, *period, "--json")
 
     def stored(self):
         return [numbers_in(listed_files(self.folder / kind)) for kind in KINDS]

@@ -21,10 +21,11 @@ from pyspark.sql import SparkSession
 spark = SparkSession.builder.getOrCreate()
 kafka = {{"kafka.bootstrap.servers": os.environ["BROKERS"]}}
 records = spark.readStream.format("kafka").load(subscribe=os.environ["TOPIC"], startingOffsets="earliest", **kafka)
-numbers = records.selectExpr("bigint(string(value)) * {factor} AS n")
+values = records.selectExpr("bigint(string(value)) AS n")
+numbers, firsts = (each.selectExpr("n * {factor} AS n") for each in (values, values.dropDuplicates(["n"])))
 numbers.writeStream.queryName("rows").format("delta").option("checkpointLocation", "{lake}/checkpoint").start("{lake}/rows")
 numbers.writeStream.queryName("files").start("{lake}/files")
-numbers.dropDuplicates(["n"]).writeStream.queryName("firsts").format("delta").start("{lake}/firsts")
+firsts.writeStream.queryName("firsts").format("delta").start("{lake}/firsts")
 spark.streams.awaitAnyTermination()
 """
 
@@ -55,7 +56,7 @@ def test_a_rewind_that_the_release_began_is_finished(settings, unique, tmp_path,
         run(100, "2", "3", **released)
         arm(points, "rewind.sink-restored")
         world.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points), **released)
-        assert ([1, 2], [1, 2, 200, 300], [1, 2, 200, 300]) == tables()
+        assert ([1, 2], [1, 2, 200, 300], [1, 2, 300]) == tables()
 
         world.registry = Registry(world.settings.metastore)
         row = world.registry.pipeline(unique)

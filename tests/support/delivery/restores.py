@@ -43,7 +43,7 @@ class EngineSink:
         self.batches = 0
 
     def write(self, *batches):
-        with jvm.active(self.session), closing(sink_of(self.session, SCHEMA, self.writer, owner="p/q")) as sink:
+        with closing(sink_of(self.session, SCHEMA, self.writer, owner="p/q")) as sink:
             for batch in batches:
                 columns = [batch, [n * 600_000_000 for n in batch], [str(n % 2) for n in batch]]
                 sink.write(delivery(self.batches, pa.record_batch(columns, arrow_schema(SCHEMA))))

@@ -77,7 +77,7 @@ class _Java:
 def appends(objects, faults, owner):
     file_log.Folder = lambda *_: _Folder(objects, faults)
     log = file_log.FileLog(_Java(objects, faults), "")
-    return FileAppends(lambda: log, owner)
+    return FileAppends(log, owner)
 
 
 class FileSink:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.spark.frames import analyzed as analyzed
 from pipelines.spark.java import items as items
+from pipelines.spark.scala import active as active
 from pipelines.spark.scala import is_instance as is_instance
 from pipelines.spark.scala import java_class as java_class
 from pipelines.spark.scala import option as option
@@ -153,21 +153,3 @@ def event_time_column(attributes: list[Attribute]) -> int | None:
     if len(found) > 1:
         raise Unsupported("a stateful operator gets more than one event-time column")
     return next(iter(found.values()), None)
-
-
-@contextmanager
-def active(session: SparkSession) -> Iterator[None]:
-    """Make this the thread's active Spark session within the block.
-
-    Catalyst's rules read their settings from that session, and physical nodes keep a reference to it.
-    """
-    sessions = sql_object("classic.SparkSession")
-    before = sessions.getActiveSession()
-    sessions.setActiveSession(session._jsparkSession)
-    try:
-        yield
-    finally:
-        if before.isDefined():
-            sessions.setActiveSession(before.get())
-        else:
-            sessions.clearActiveSession()

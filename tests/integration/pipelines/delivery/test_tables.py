@@ -1,18 +1,28 @@
 """The contract of `pipelines.tables` for each format, and what only Delta has. `tests/release/iceberg` has Iceberg's."""
 
+import math
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
+from pyspark.sql import SparkSession
 
+from pipelines.admin.on_spark.in_script import require_table_input
+from pipelines.admin.on_spark.points import StreamedTable
 from pipelines.delivery.callback import GuardedCallback
+from pipelines.delivery.sinks import sink_of
 from pipelines.plan.refs import SinkKind, SinkRef
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lineage import replay_verdict, target_location
+from pipelines.spark.hadoop import hadoop_conf
 from pipelines.tables.base import TableSpec
 from pipelines.tables.checkpoints import last_written, require_no_skipping
+from pipelines.tables.delta.log import DeltaLog
 from pipelines.tables.marks import restorable_sink
-from pipelines.tables.open import open_marked
+from pipelines.tables.open import open_marked, open_sink
 from pipelines.tables.owner import identity_of
+from pipelines.tables.sources import unread_since
+from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput
 from tests.support.delivery.restores import SCHEMA, EngineSink, SparkSink
 from tests.support.delivery.table_contract import COLUMNS, Subject, TableContract
@@ -108,6 +118,77 @@ def test_a_query_on_spark_restarts_into_a_catalog_managed_table(session, managed
     mark = sink.mark(batch=1)
     with pytest.raises(InvalidInput, match="catalog-managed"):
         open_marked(session, mark).restorable().check(mark, "p/q", None)
+
+
+def in_new_thread(call):
+    """A driver delivers and marks in threads of its own, which have no active session."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(call).result()
+
+
+def test_a_name_is_marked_and_restored_in_the_default_catalog(session, unique, tmp_path):
+    by_path = EngineSink(session, "delta", tmp_path / "orders")
+    by_path.write([1])
+    session.sql(f"CREATE TABLE {unique} USING delta LOCATION '{by_path.path}'")
+    named = EngineSink(session, "delta", "", options={}, table=f"default.{unique}")
+    move_to_new_catalog(named.session, unique, "lake")
+    named.session.conf.set("spark.sql.defaultCatalog", "lake")
+    by_path.frame(9).write.saveAsTable(unique, "delta")
+    mark = in_new_thread(named.mark)
+    assert by_path.mark() == mark
+    by_path.write([2], [3])
+    with jvm.active(named.session):
+        named.restore(mark)
+    assert ([1], [9]) == (by_path.rows(), numbers(session.table(unique)))
+
+
+def move_to_new_catalog(session, table, name):
+    """Give the session a second catalog, whose only table is this external one."""
+    java = session._jvm.org.apache.spark.sql
+    entries = java.catalyst.catalog.InMemoryCatalog(session._jsc.sc().conf(), hadoop_conf(session))
+    built_in = session._jsparkSession.sharedState().externalCatalog()
+    entries.createDatabase(built_in.getDatabase("default"), False)
+    entries.createTable(built_in.getTable("default", table), False)
+    session.sql(f"DROP TABLE {table}")
+    session.conf.set(f"spark.sql.catalog.{name}", "org.apache.spark.sql.delta.catalog.DeltaCatalog")
+    with jvm.active(session):
+        tables = java.execution.datasources.v2.V2SessionCatalog(java.catalyst.catalog.SessionCatalog(entries))
+        session._jsparkSession.sessionState().catalogManager().catalog(name).setDelegateCatalog(tables)
+
+
+def test_the_engine_writes_a_named_table_from_the_drivers_thread(session, managed):
+    sink = EngineSink(session, "delta", "", options={}, table=managed)
+    in_new_thread(lambda: sink.write([1], [2]))
+    in_new_thread(lambda: sink.write([3]))
+    assert [1, 2, 3] == numbers(session.table(managed))
+
+
+def test_a_function_on_the_engine_has_an_active_session_as_on_spark(session):
+    found = []
+    writer = Writer("foreachBatch", function=lambda *_: found.append(SparkSession.getActiveSession() is not None))
+    sink = EngineSink(session, "delta", "")
+    sink.writer = writer
+    in_new_thread(lambda: sink.write([1]))
+    assert [True] == found
+
+
+def test_a_catalog_managed_source_is_rejected_by_name_and_shows_its_lag(session, managed):
+    session.sql(f"INSERT INTO {managed} (n) VALUES (1)")
+    log = DeltaLog(session, name=managed)
+    path, start = log.folder.url(), {"reservoirVersion": 1, "isStartingVersion": False, "index": -1}
+    assert unread_since(session, {"description": f"DeltaSource[{path}]", "endOffset": start}) < math.inf
+    read = {**start, "reservoirVersion": 2}
+    assert math.inf == unread_since(session, {"description": f"DeltaSource[{path}]", "endOffset": read})
+    with pytest.raises(InvalidInput, match="catalog-managed"):
+        require_table_input(session, [StreamedTable(path, [])], start, read, None)
+
+
+def test_the_engines_file_sink_has_its_folder_before_its_first_batch(session, tmp_path):
+    writer = Writer("parquet", {"path": str(tmp_path / "files")})
+    assert ("", False) == (open_sink(session, writer).why_spark_writes(SCHEMA, writer), (tmp_path / "files").exists())
+    with closing(sink_of(session, SCHEMA, writer, owner="p/q")) as sink:
+        sink.open()
+        assert session.readStream.schema(SCHEMA).parquet(str(tmp_path / "files")).isStreaming
 
 
 def test_a_backfill_and_a_rewind_agree_on_who_has_written(session, tmp_path):
