@@ -1,5 +1,6 @@
 """What every format of `pipelines.tables` must do. A subclass has a fixture `subject`, which returns a `Subject`."""
 
+import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ class Subject:
     has_sink: bool = True
 
     def __post_init__(self):
+        self.planned_ms = int(time.time() * 1000)
         self.sink = EngineSink(self.session, self.spec.format, "", options=self.spec.options, table=self.spec.table)
 
     @property
@@ -46,7 +48,7 @@ class Subject:
             writer.saveAsTable(self.spec.table) if self.spec.table else writer.save()
 
         with closing(GuardedCallback(function, owner=OWNER.name)) as callback:
-            callback.run(self.sink.frame(*some), batch_id, EngineSink.identity)
+            callback.run(self.sink.frame(*some), batch_id, EngineSink.identity, planned_ms=self.planned_ms)
         assert not callback.repeats
         return callback.seen
 
