@@ -6,6 +6,7 @@ from pyspark.sql import SparkSession
 
 from pipelines.checkpoint.files import CheckpointFiles, last_planned
 from pipelines.config.masking import without_secrets
+from pipelines.tables.base import Table
 from pipelines.tables.formats import CommitLog, format_named
 from pipelines.tables.open import open_sink
 from pipelines.tables.writer import Writer
@@ -14,10 +15,13 @@ from statestore.errors import InvalidInput
 
 def last_written(session: SparkSession, writer: Writer, checkpoint: str) -> int:
     """The last batch that a sink with a log holds of the query with this checkpoint; -1 if there is none."""
-    table = open_sink(session, writer)
+    return _last_batch(open_sink(session, writer), checkpoint)
+
+
+def _last_batch(table: Table, checkpoint: str) -> int:
     if format_named(table.spec.format).log is CommitLog.NONE:
         return -1
-    return table.last_batch(CheckpointFiles(session, checkpoint).query_id())
+    return table.last_batch(CheckpointFiles(table.session, checkpoint).query_id())
 
 
 def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) -> None:
@@ -27,7 +31,7 @@ def require_no_skipping(session: SparkSession, writer: Writer, checkpoint: str) 
     """
     table = open_sink(session, writer)
     table.require_known_outcome(CheckpointFiles(session, checkpoint))
-    if (last := last_written(session, writer, checkpoint)) < 0:
+    if (last := _last_batch(table, checkpoint)) < 0:
         return
     planned = last_planned(session, checkpoint)
     if last > planned:

@@ -19,6 +19,5 @@ class FileAppends:
         self._owner = owner
 
     def begin(self, delivery: Delivery) -> CommitFiles | None:
-        log = self._log
-        log_id = delivery.batch_id if self._owner is None else log.claim(self._owner, delivery)
-        return partial(log.add, log_id) if log_id > log.last() else None
+        log_id = delivery.batch_id if self._owner is None else self._log.claim(self._owner, delivery)
+        return partial(self._log.add, log_id) if log_id > self._log.last() else None
