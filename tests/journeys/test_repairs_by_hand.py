@@ -78,6 +78,7 @@ def test_a_sql_pipeline_is_repaired_by_hand(user, broker):
     assert {"north": 5, "south": 2} == totals()
     assert "Continue from there" in user.run("rollforward recover sales --query totals --to-batch 0")
     assert {"north": 5, "south": 2} == totals()
+    assert 3 == user.status("sales")["lag_offsets"]
 
     # The stores are lost too.
     shutil.rmtree(HOME / "state" / "sales")
@@ -111,13 +112,21 @@ def test_a_sql_pipeline_is_repaired_by_hand(user, broker):
     assert {"north": 21, "south": 34, "east": 8} == totals()
     user.run("rollforward drop what_if")
     assert "Would free" in user.read("rollforward snapshots gc what_if --dropped --dry-run")
+    # They are kept for a day.
+    kept = set(HOME.glob("snapshots/what_if/**/files/*"))
+    assert "Freed 0 bytes" in user.run("rollforward snapshots gc what_if --dropped")
+    assert kept == set(HOME.glob("snapshots/what_if/**/files/*")) != set()
 
     # A reset deletes the state, and reads the input from another place.
     (plan,) = user.read("rollforward reset sales --query totals --to earliest --dry-run --json").json()["queries"]
     assert {"0": 0} == plan["offsets"]
     reset = "rollforward reset sales --query totals"
-    (plan,) = user.read(f"{reset} --at {stopped.isoformat()} --dry-run --json").json()["queries"]
-    assert {"0": 3} == plan["offsets"]
+    user.run(f"{reset} --at {stopped.isoformat()} --yes")
+    user.run("rollforward run sales --until-end")
+    assert {"south": 32, "east": 8} == totals()
+    user.run(f"{reset} --to earliest --yes")
+    user.run("rollforward run sales --until-end")
+    assert {"north": 5, "south": 34, "east": 8} == totals()
     user.run(f"{reset} --offset 0=5", answer="y\n")
     user.run("rollforward run sales --until-end")
     assert {"south": 32} == totals()
@@ -135,6 +144,15 @@ def test_a_sql_pipeline_is_repaired_by_hand(user, broker):
     user.run("rollforward bootstrap rebuilt", answer="y\n")
     user.await_equal(totals("totals-shops"), lambda: totals("rebuilt-shops"))
     user.run("rollforward stop rebuilt")
+
+    # A revert can skip revisions. Revision 2 is the one without the south.
+    edit("sales.sql", "'south'", "'north'")
+    user.run("rollforward deploy sales.sql -p sales --replace")
+    user.run("rollforward revert sales --to 2")
+    order("north", "tea", 1, 64)
+    order("south", "tea", 1, 128)
+    user.run("rollforward run sales --until-end")
+    assert {"north": 64, "south": 32} == totals()
 
     # Someone deletes the command log, twice.
     user.run("rollforward metastore checkpoint")

@@ -2,6 +2,7 @@
 
 import ast
 import re
+from collections import defaultdict
 
 from markdown_it import MarkdownIt
 from typer.main import get_command
@@ -17,7 +18,7 @@ JOURNEYS = ROOT / "tests" / "journeys"
 PAGES = [ROOT / "README.md", *(page for page in (ROOT / "docs" / "guides").glob("*.md") if page.name != "upgrade.md")]
 # No flag of these commands changes data. Every other flag counts, except for those of `OUTPUT_FLAGS`.
 ONLY_READING = {"acls", "compare", "doctor", "incidents", "logs", "query", "status", "test", "top", "verify"}
-OUTPUT_FLAGS = {"--help", "--json", "--print-stream", "--verbose"}
+OUTPUT_FLAGS = {"--help", "--json", "--print-stream", "--timeout", "--verbose"}
 # An exception for a command includes its flags.
 EXCEPTIONS = {
     "agent": "it is another way to install; tests/integration/ops/test_agent.py",
@@ -29,8 +30,23 @@ EXCEPTIONS = {
     "demo": "it is a story of its own; the release check's part installed-demo",
     "up --fetch-monitoring": "it downloads Prometheus; tests/release/infra/test_monitoring.py",
     "deploy --backfill-into": "it needs another script and its JVMs; tests/release/ops/test_component_backfills.py",
-    "deploy --start-fresh": "it needs two more JVMs; tests/integration/pipelines/delivery/test_lost_checkpoint_commands.py",
+    "apply --replace": "it is a `deploy --replace` of each changed entry; tests/integration/ops/test_project.py",
+    "clone --allow-custom-writes": "it needs a script's clone; tests/release/pipelines/admin/test_script_clones.py",
+    "deploy --start-fresh": "it needs two more JVMs; tests/release/pipelines/scripts/test_start_fresh.py",
 }
+
+
+def flags_of(command=PROGRAM, names=()):
+    for name, each in getattr(command, "commands", {}).items():
+        yield from flags_of(each, (*names, name))
+    yield from ((max(option.opts, key=len), " ".join(names)) for option in command.params if names)
+
+
+# The commands that have each flag.
+OWNERS = defaultdict(set)
+for flag, owner in flags_of():
+    if flag.startswith("--") and flag not in OUTPUT_FLAGS:
+        OWNERS[flag].add(owner)
 
 
 def uses(lines):
@@ -62,6 +78,18 @@ def shown_lines(markdown):
             yield f"rollforward {code}" if " --" in code and not code.startswith("rollforward ") else code
 
 
+def lone_flags(markdown):
+    """The flags that a page names apart from their command, with that command if the paragraph has named it before."""
+    for token in MarkdownIt().enable("table").parse(markdown):
+        named = []
+        for code in (child.content for child in token.children or () if child.type == "code_inline"):
+            if not code.startswith("--"):
+                named += uses([f"rollforward {code.removeprefix('rollforward ')}"])
+                continue
+            for flag in set(code.split()) & OWNERS.keys():
+                yield next((f"{name} {flag}" for name in reversed(named) if name in OWNERS[flag]), flag)
+
+
 def typed_lines(source):
     """The strings of a journey that begin with the program's name, or with a variable that holds such a string."""
     nodes = list(ast.walk(ast.parse(source)))
@@ -86,8 +114,15 @@ def typed_lines(source):
 
 def test_every_command_of_the_manual_is_in_a_journey_or_an_example():
     shown = uses(line for page in PAGES for line in shown_lines(page.read_text()))
-    run = uses(line for journey in JOURNEYS.glob("test_*.py") for line in typed_lines(journey.read_text()))
-    run |= uses(script.read_text() for script in GALLERY.glob("*/run.sh"))
+    lines = [line for journey in JOURNEYS.glob("test_*.py") for line in typed_lines(journey.read_text())]
+    lines += [line for script in GALLERY.glob("*/run.sh") for line in script.read_text().splitlines()]
+    # A dry run does not show that the other flags of its line work.
+    run = uses(line for line in lines if "--dry-run" not in line) | {use for use in uses(lines) if "--dry-run" in use}
+    for use in (use for page in PAGES for use in lone_flags(page.read_text())):
+        name, _, flag = use.rpartition(" ")
+        owners = sorted({name} if name else OWNERS[flag])
+        if not any(owner in ONLY_READING or f"{owner} {flag}" in run for owner in owners):
+            shown.add(f"{owners[0]} {flag}")
     missing = {use for use in shown - run if use.partition(" --")[0] not in EXCEPTIONS or use in EXCEPTIONS}
     assert EXCEPTIONS.keys() == missing
 
@@ -109,6 +144,10 @@ $ rollforward logs shop -f | grep --count error
 """
     commands = {"snapshots gc", "reset", "deploy", "logs"}
     assert commands | {"snapshots gc --dropped", "reset --to", "deploy --pipeline"} == uses(shown_lines(page))
+
+
+def test_a_flag_on_its_own_belongs_to_the_command_before_it():
+    assert ["revert --to", "--to"] == list(lone_flags("`revert` goes back, or with `--to` further.\n\nAdd `--to 3`."))
 
 
 def test_a_journey_does_not_run_the_commands_in_its_comments_or_expected_output():
