@@ -221,6 +221,16 @@ PIPELINE_REWIND_POINTS = (
 )
 # For a query on Spark: in its driver, and in the order of its rewind. The rename is that of each file of the checkpoint.
 SPARK_POINT_POINTS = ("spark-point.before-put",)
+# With state: while a point copies it, and while a rewind or a start writes it.
+SPARK_STATE_POINTS = ("spark-state.in-upload", "spark-state.uploaded", "spark-state.thinned")
+SPARK_STATE_RESTORE_POINTS = ("spark-state.deleted", "spark-state.in-restore")
+# In a driver: at the end of a run, and at the next start, which rebuilds the checkpoint.
+SPARK_REBUILD_POINTS = (
+    "spark-rebuild.before-stop-record",
+    "spark-rebuild.in-discard",
+    "spark-rebuild.numbered",
+    "spark-rebuild.start-recorded",
+)
 LOST_CHECKPOINT_POINTS = ("lost-checkpoint.warned",)
 SPARK_REWIND_POINTS = (
     "spark-rewind.before-rename",
@@ -351,6 +361,9 @@ ALL_POINTS = (
     *GENERATION_POINTS,
     *RESCALE_POINTS,
     *SPARK_POINT_POINTS,
+    *SPARK_STATE_POINTS,
+    *SPARK_STATE_RESTORE_POINTS,
+    *SPARK_REBUILD_POINTS,
     *LOST_CHECKPOINT_POINTS,
     *SPARK_REWIND_POINTS,
     *PIPELINE_REWIND_POINTS,

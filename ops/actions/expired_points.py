@@ -11,6 +11,8 @@ from statestore.failpoints import reach
 from statestore.objects.base import ObjectStore
 from statestore.snapshots.point_retention import PointSelection, Tasks, select_points
 from statestore.snapshots.points import PointStore, point_stores, storage_time_s
+from statestore.snapshots.repository import Repository
+from statestore.snapshots.spark_state import state_repository, stores_with_state, surplus_points
 
 
 def expire_points(
@@ -20,7 +22,12 @@ def expire_points(
     stores = point_stores(objects, row.name)
     current = _current(row, stores, objects)
     now_s = storage_time_s(objects, row.name) if stores else 0.0
-    selection = select_points(current, tasks, config, now_s=now_s)
+    copied = {store.prefix for store in stores_with_state(objects, row.name)}
+    on_spark = [store for store in current if store.prefix in copied]
+    states = {(store.prefix, 0): state_repository(store) for store in on_spark}
+    selection = select_points(current, {**tasks, **states}, config, now_s=now_s)
+    for store in on_spark:
+        selection.expired |= surplus_points(store, config, now_s=now_s)
     if dry_run:
         return selection
     for store in stores:
@@ -42,6 +49,14 @@ def delete_dropped_points(
     for store in stores:
         if store not in current:
             _delete_before(store, storage_time_s(objects, pipeline) - config.minimum_age_s)
+
+
+def state_repositories(row: PipelineDefinition, objects: ObjectStore) -> dict[str, Repository]:
+    """The snapshots of the deployed queries that have had state on Spark, by query."""
+    if row.script is None or not (copied := {store.prefix for store in stores_with_state(objects, row.name)}):
+        return {}
+    current = _current(row, point_stores(objects, row.name), objects)
+    return {store.query: state_repository(store) for store in current if store.prefix in copied}
 
 
 def _delete_before(store: PointStore, time_s: float) -> None:

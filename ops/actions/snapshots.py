@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from ops.actions.expired_points import delete_dropped_points, expire_points
+from ops.actions.expired_points import delete_dropped_points, expire_points, state_repositories
 from ops.machine.environment import Progress
 from ops.mailbox import client as agents
 from ops.mailbox.tables import SNAPSHOT
@@ -27,6 +27,7 @@ from statestore.snapshots.layout import StoredTask, TaskLayout, pipeline_prefix,
 from statestore.snapshots.manifest import Manifest
 from statestore.snapshots.repository import Repository, UnreadableManifest
 from statestore.snapshots.service import Snapshots
+from statestore.snapshots.spark_state import collect_state, state_repository, stores_with_state
 
 
 def config_of(settings: Settings) -> SnapshotConfig:
@@ -48,6 +49,11 @@ def repositories(row: PipelineDefinition, settings: Settings) -> dict[str, Repos
         for deployed in deployed_stages(row)
         for spec in deployed.task_specs(settings.states)
     }
+
+
+def all_repositories(row: PipelineDefinition, settings: Settings) -> dict[str, Repository]:
+    """Each task's snapshots, and those of Spark's state by their query's name."""
+    return repositories(row, settings) | state_repositories(row, Snapshots(config_of(settings)).objects)
 
 
 def take_all(registry: Registry, pipeline: str, on_progress: Progress) -> list[dict[str, Any]]:
@@ -87,12 +93,12 @@ def take_all(registry: Registry, pipeline: str, on_progress: Progress) -> list[d
 
 
 def list_all(row: PipelineDefinition, settings: Settings) -> list[dict[str, Any]]:
-    """All snapshots by task, oldest first.
+    """All snapshots by task, oldest first. A query on Spark counts as one task.
 
     `new_bytes` is the size of the files that no older snapshot of the task has.
     """
     found = []
-    for task, repository in repositories(row, settings).items():
+    for task, repository in all_repositories(row, settings).items():
         seen: set[str] = set()
         for manifest in repository.read_each(repository.batches(), history=False):
             if isinstance(manifest, UnreadableManifest):
@@ -131,7 +137,12 @@ def collect_dropped(
     row = registry.find(pipeline)
     if not dry_run:
         delete_dropped_points(pipeline, row, objects, config_of(settings))
-    return _collect_orphans(pipeline, row, stored, settings, on_progress, dry_run=dry_run)
+    collected = _collect_orphans(pipeline, row, stored, settings, on_progress, dry_run=dry_run)
+    deployed = set() if row is None else {each.layout.prefix for each in state_repositories(row, objects).values()}
+    states = (
+        each for each in stores_with_state(objects, pipeline) if state_repository(each).layout.prefix not in deployed
+    )
+    return collected + [collect_state(store, config_of(settings), dry_run=dry_run) for store in states]
 
 
 def _collect_orphans(
@@ -191,8 +202,10 @@ def collect_all(row: PipelineDefinition, settings: Settings, on_progress: Progre
         for deployed in deployed_stages(row)
         for spec in deployed.task_specs(settings.states)
     }
-    points = expire_points(row, numbered, Snapshots(config).objects, config, dry_run=dry_run)
-    collected = []
+    objects = Snapshots(config).objects
+    points = expire_points(row, numbered, objects, config, dry_run=dry_run)
+    states = stores_with_state(objects, row.name)
+    collected = [collect_state(store, config, dry_run=dry_run, expired=points.expired) for store in states]
     for task, repository in tasks.items():
         on_progress(task, "finding expired snapshots and unreferenced files")
         collected.append(

@@ -25,7 +25,7 @@ from ops.agent.takeover import Takeover
 from ops.agent.watcher import END_S, POLL_S, Watcher
 from ops.drivers import control
 from ops.drivers.driver_forks import forking_drivers
-from ops.drivers.driver_processes import detached_drivers, end_process
+from ops.drivers.driver_processes import detached_drivers, end_process, final_points_progress
 from ops.drivers.restarts import Action
 from ops.drivers.supervision import Situation
 from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
@@ -176,8 +176,12 @@ class Agent:
         """Let every driver of this data directory finish its batch and exit. Their desired states do not change."""
         drivers = list(detached_drivers(self._settings.home))
         log.info("stopping drivers", agent=self.name, pipelines=sorted(name for name, _ in drivers))
+
+        def end(name: str, pid: int) -> None:
+            end_process(pid, timeout_s=_STOP_S, progress=lambda: final_points_progress(self._registry, name))
+
         with ThreadPoolExecutor(max_workers=len(drivers) or 1) as threads:
-            list(threads.map(lambda driver: end_process(driver[1].pid, timeout_s=_STOP_S), drivers))
+            list(threads.map(lambda driver: end(driver[0], driver[1].pid), drivers))
 
     def _acquire_name(self, stop: threading.Event) -> bool:
         """Wait until any previous agent (the process that starts drivers) of this name stops or its heartbeat is stale.

@@ -39,7 +39,8 @@ def recover(
 
     Use it when the driver is dead or hung, or a store is lost. The state is restored to the last commit. Written rows
     stay. If a task cannot be restored, the command shows why each strategy fails, starts nothing, and exits with 1.
-    It also fails if a query on Spark has lost its checkpoint, and a new start would skip or repeat rows.
+    A lost or damaged checkpoint of a query on Spark is rebuilt from its newest restore point. If that could skip or
+    repeat rows, the command fails, and names the rewind that rebuilds it.
 
     To undo a bad deploy, use `rewind`. Here, --at and --to-batch take a stopped pipeline's state and offsets to exactly
     that batch, and remove no rows. SQL tables are corrected. Streams and scripts write the later rows again. The
@@ -116,6 +117,9 @@ def _show_plans(pipeline: str, *, json: bool) -> None:
 
 
 def _print_plans(plans: list[dict[str, Any]]) -> None:
+    if not plans:
+        say("No query runs on the engine. Spark's checkpoints are checked when the pipeline starts.")
+        return
     table(
         ("task", "committed batch", "local batch", "strategy", "offsets to replay", "estimate", "reason"),
         [_row(plan) for plan in plans],
@@ -154,7 +158,7 @@ def _recover(pipeline: str, *, json: bool) -> None:
     with registry_of(settings) as registry:
         with progress(f"Planning the recovery of {pipeline}") as on_progress:
             plans = plans_if_down(settings, registry, pipeline, on_progress)
-        if plans is not None and not json:
+        if plans and not json:
             _print_plans(plans)
         with progress(f"Recovering {pipeline}") as on_progress:
             done = carry_out(settings, registry, pipeline, plans or [], on_progress)

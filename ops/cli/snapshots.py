@@ -40,7 +40,7 @@ def snapshot(pipeline: PipelineName, json: Json = False) -> None:
         answer({"pipeline": pipeline, "tasks": taken})
         return
     if not taken:
-        say("No snapshot was taken: no task has committed a batch yet.")
+        say("No snapshot was taken: no task has committed a batch yet. A query on Spark takes only restore points.")
         return
     table(
         ("task", "batch", "new", "bytes uploaded", "total bytes", "files", "seconds"),

@@ -76,7 +76,8 @@ class Result:
     `rows_exact` is False if `rows` is only an upper bound, as with a filter after the aggregation. `sink` describes
     where a script's query writes; its `topic` may then be empty. `stages` maps each stage to its number of tasks. It is
     None for a single stage named like the query, and empty for a query that runs on Spark's own engine. `tables` and
-    `outputs` are the locations of the folders and tables that it streams from and writes.
+    `outputs` are the locations of the folders and tables that it streams from and writes. `has_spark_state` says that its
+    restore points hold state of Spark's.
     """
 
     name: str
@@ -96,6 +97,7 @@ class Result:
     targets: tuple[Target, ...] = ()
     tables: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
+    has_spark_state: bool = False
 
     @property
     def stage_tasks(self) -> Mapping[str, int]:
@@ -113,8 +115,13 @@ class Outline:
 
     @property
     def has_stages(self) -> bool:
-        """Whether any query runs on our engine, and so has snapshots and dead letters."""
+        """Whether any query runs on our engine, and so has dead letters."""
         return any(result.stage_tasks for result in self.results)
+
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether any query runs on our engine, or has state on Spark that is copied."""
+        return self.has_stages or any(result.has_spark_state for result in self.results)
 
     @cached_property
     def keys(self) -> PipelineKeys:

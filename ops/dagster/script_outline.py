@@ -56,4 +56,5 @@ def _result(query: QueryRecord, stages: Sequence[Stage], program: Program, code:
         stages={stage.name: stage.tasks for stage in stages},
         tables=query.tables,
         outputs=query.outputs,
+        has_spark_state=not (stages or query.rewind_obstacle) and query.verdict is not None and query.verdict.has_state,
     )

@@ -14,6 +14,7 @@ from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.findings import query_of
 from ops.dagster.instance import instance_of
 from ops.dagster.lag import newest_batches
+from ops.dagster.outline import Result
 from ops.dagster.reported import History, InstanceHistory, Reported, materialization, sweep, table
 from ops.drivers import control
 from ops.machine.environment import settings_now
@@ -39,7 +40,7 @@ def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[d
 
     The list is empty if snapshots are turned off.
     """
-    pipelines = [pipeline for pipeline in pipelines if pipeline.outline.has_stages]
+    pipelines = [pipeline for pipeline in pipelines if pipeline.outline.has_snapshots]
     by_key = {pipeline.outline.keys.snapshots: pipeline.name for pipeline in pipelines}
     if not by_key or settings.snapshot_config() is None:
         return []
@@ -63,14 +64,17 @@ def snapshot_assets(pipelines: Sequence[Deployed], settings: Settings) -> list[d
 
 def _spec(pipeline: Deployed) -> dg.AssetSpec:
     keys = pipeline.outline.keys
+    on_spark = [result for result in pipeline.outline.results if result.has_spark_state]
     return dg.AssetSpec(
         keys.snapshots,
-        deps=list(keys.stores.values()),
+        deps=[*keys.stores.values(), *(keys.tables[each.name] for each in on_spark)],
         description=(
             "Materialize to take a snapshot.\n\nA snapshot is a copy of a task's stores in object storage. A recovery "
             "restores it and replays only the changelog after it. A running pipeline also takes snapshots on its own. "
             "For a pipeline that is not running, materializing only reports the newest existing snapshot. "
             "Unsynced means that batches were committed after the snapshot; the changelog has them."
+            + " The state of a query on Spark is copied only with its restore points."
+            * bool(on_spark)
         ),
         group_name=pipeline.name,
         kinds={"rocksdb"},
@@ -111,9 +115,9 @@ def newest_snapshots(
 
     None if there is no snapshot, or nothing new since `last`.
     """
-    from ops.actions.snapshots import config_of, repositories
+    from ops.actions.snapshots import all_repositories, config_of
 
-    kept = repositories(row, settings)
+    kept = all_repositories(row, settings)
     known = {task["task"]: task["batch"] for task in last.rows(TASKS)} if last else {}
     # A listing shows whether anything is new, without reading the manifests.
     if last and all(max(one.batches(), default=None) == known.get(task) for task, one in kept.items()):
@@ -184,13 +188,19 @@ def tick(settings: Settings, history: History, cursor: str | None) -> dg.SensorR
             last = reported[pipeline.outline.keys.snapshots].of(pipeline)
             saved = {task["task"]: task["batch"] for task in last.rows(TASKS)}
             behind = any(
-                saved.get(f"{result.name}-{task}", -1) < batch.batch
+                saved.get(task, -1) < batch.batch
                 for result in pipeline.outline.results
                 if (batch := batches.get((pipeline.name, result.name))) is not None
-                # Checking the first stage is enough, because later stages commit the same batches.
-                for task in range(result.stage_tasks.get(result.name, 0))
+                for task in _first_tasks(result)
             )
             found = newest_snapshots(settings, registry.pipeline(pipeline.name), last) if behind else None
             return [] if found is None else [found]
 
         return sweep(cursor, pipelines, events_of)
+
+
+def _first_tasks(result: Result) -> list[str]:
+    """The names under which the query's first stage has snapshots. Later stages commit the same batches."""
+    if result.has_spark_state:
+        return [result.name]
+    return [f"{result.name}-{task}" for task in range(result.stage_tasks.get(result.name, 0))]

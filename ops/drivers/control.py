@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
+from functools import partial
 from pathlib import Path
 
 from ops.drivers import driver_logs
@@ -22,6 +23,7 @@ from ops.drivers.driver_processes import (
     detached_drivers,
     end_process,
     exit_text,
+    final_points_progress,
 )
 from ops.drivers.driver_status import (
     HEARTBEAT_STALE_S,
@@ -47,7 +49,7 @@ from pipelines.config.settings import Settings
 from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import runs
 from pipelines.metastore.embedded import set_desired_state
-from pipelines.metastore.progress import hang_of
+from pipelines.metastore.progress import FINAL_POINTS, hang_of
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
 from pipelines.scripts.deployment.spark_change import require_continuable
 from statestore.errors import InvalidConfig, Unavailable
@@ -307,7 +309,8 @@ def stop(settings: Settings, registry: Registry, name: str, *, timeout_s: float 
     """Mark the pipeline as stopped, and wait for the driver to finish its batch. Returns False if none was running.
 
     Shortly before `timeout_s` the driver is told to abort the batch, and after it the driver is killed. Neither loses
-    data: the batch rolls back and runs again at the next start. A driver on another machine exits by itself. Raises the
+    data: the batch rolls back and runs again at the next start. The timeout is extended while the last restore points of
+    Spark's state advance. A driver on another machine exits by itself. Raises the
     errors of `end_driver`.
     """
     set_desired_state(name, STOPPED, settings, registry)
@@ -367,7 +370,7 @@ def end_driver(registry: Registry, name: str, *, timeout_s: float = 60.0) -> boo
     if is_elsewhere(driver):
         _await_end(registry, driver, timeout_s)
     else:
-        end_process(driver.pid, timeout_s=timeout_s)
+        end_process(driver.pid, timeout_s=timeout_s, progress=partial(final_points_progress, registry, name))
     return True
 
 
@@ -390,11 +393,13 @@ def _await_end(registry: Registry, driver: DriverRow, timeout_s: float) -> None:
             raise Unavailable(reason, **where, hint=group.START_HINT)
         hint = f"run `rollforward stop {driver.pipeline}`, or kill it on that machine"
         raise Unavailable("driver runs on another machine and the pipeline is marked as running", **where, hint=hint)
-    deadline = Deadline(timeout_s)
+    deadline, copied = Deadline(timeout_s), None
     while True:
         now = registry.driver(driver.pipeline)
         if now is None or now.started_at != driver.started_at or not is_alive(now):
             return
+        if copied != (copied := (now.progress or {}).get(FINAL_POINTS)):
+            deadline.restart()
         if deadline.has_passed:
             hint = "it exits after its current batch; repeat the command, or kill it on that machine"
             raise Unavailable("driver on another machine has not stopped", **where, seconds=timeout_s, hint=hint)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
+from sqlalchemy.exc import SQLAlchemyError
 
 from pipelines.host.processes import runs, started_of
-from pipelines.metastore.registry import DriverRow
+from pipelines.metastore.progress import FINAL_POINTS
+from pipelines.metastore.registry import DriverRow, Registry
 from statestore.runtime.clock import Deadline
 
 DRIVER_MODULE = "pipelines.driver_process"
@@ -68,6 +70,24 @@ def _exit_within(processes: Sequence[psutil.Process], timeout_s: float) -> bool:
     return True
 
 
+def _exit_while_advancing(process: psutil.Process, timeout_s: float, progress: Callable[[], object]) -> bool:
+    seen = None
+    while not _exit_within([process], timeout_s):
+        if (now := progress()) in (None, seen):
+            return False
+        seen = now
+    return True
+
+
+def final_points_progress(registry: Registry, name: str) -> object:
+    """What changes while a stopping driver copies Spark's state; None if it does not, or if that cannot be read."""
+    try:
+        driver = registry.driver(name)
+    except SQLAlchemyError:
+        return None
+    return None if driver is None else (driver.progress or {}).get(FINAL_POINTS)
+
+
 def _is_zombie(process: psutil.Process) -> bool:
     try:
         # Its files stay open until the last thread has ended.
@@ -82,8 +102,11 @@ def await_gone(pid: int, timeout_s: float) -> None:
         _exit_within([psutil.Process(pid)], timeout_s)
 
 
-def end_process(pid: int, *, timeout_s: float) -> None:
-    """Send SIGTERM, wait, and then kill the process and all its descendants."""
+def end_process(pid: int, *, timeout_s: float, progress: Callable[[], object] = lambda: None) -> None:
+    """Send SIGTERM, wait, and then kill the process and all its descendants.
+
+    The first wait is repeated for as long as `progress` changes during it.
+    """
     try:
         process = psutil.Process(pid)
         family = [process, *process.children(recursive=True)]
@@ -91,9 +114,12 @@ def end_process(pid: int, *, timeout_s: float) -> None:
             # The first SIGTERM lets the driver finish its batch, and the second aborts the batch. The third stops
             # waiting for work in progress, such as a commit. SIGKILL comes last.
             abort_s = min(_ABORT_S, timeout_s / 2)
-            for wait_s in (timeout_s - abort_s, abort_s / 2, abort_s / 2):
+            process.send_signal(signal.SIGTERM)
+            if _exit_while_advancing(process, timeout_s - abort_s, progress):
+                return
+            for _ in range(2):
                 process.send_signal(signal.SIGTERM)
-                if _exit_within([process], wait_s):
+                if _exit_within([process], abort_s / 2):
                     return
         kill_all(family)
     except psutil.NoSuchProcess:

@@ -12,7 +12,7 @@ from typing import Any
 from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
 from pipelines.metastore.progress import QueryProgress, Trouble, hang_of, progress_of, report_of
-from pipelines.metastore.registry import DEAD, RUNNING, BatchRow, DriverRow, Registry
+from pipelines.metastore.registry import DEAD, FINISHED, RUNNING, STOPPED, BatchRow, DriverRow, Registry
 from pipelines.scripts.deployment.differences import difference_warning
 
 HEARTBEAT_STALE_S = 15.0
@@ -49,7 +49,8 @@ class PipelineStatus:
     host: str | None = None
     agent: str | None = None
     standbys: tuple[dict[str, Any], ...] = ()
-    # Of a live driver: the facts about its queries, and the `Trouble` that its `error` describes.
+    # Of a live driver: the facts about its queries, and the `Trouble` that its `error` describes. One that has
+    # ended keeps only the trouble of a missed restore point.
     progress: tuple[QueryProgress, ...] = ()
     trouble: str = ""
 
@@ -162,8 +163,13 @@ def _status(
         agent=None if driver is None else driver.agent or None,
         standbys=standbys_of(driver if alive else None),
         progress=progress_of(driver if alive else None),
-        trouble=_trouble(driver) if driver is not None and alive and driver.error else "",
+        trouble="" if driver is None or not driver.error else _trouble(driver) if alive else _final_trouble(driver),
     )
+
+
+def _final_trouble(driver: DriverRow) -> str:
+    has_missed_point = (driver.progress or {}).get("trouble") == Trouble.NO_POINTS
+    return Trouble.NO_POINTS if has_missed_point and driver.state in (STOPPED, FINISHED) else ""
 
 
 def _trouble(driver: DriverRow) -> str:

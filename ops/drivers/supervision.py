@@ -7,7 +7,7 @@ Agents, the local stack's watcher, and Dagster's sensors and runs all call `deci
     running   dead, failed, hung, or ended without a reason  replace
     running   it has a hung query, or an alert demands it    replace
     running   fenced                                         wait: two drivers would keep fencing each other
-    stopped   alive for longer than STOP_GRACE_S             stop
+    stopped   alive for longer than STOP_GRACE_S             stop, unless it is copying Spark's state
 
 Attempts back off exponentially, and never end unless `restart_attempts_max` is set. During an outage of a dependency
 they are at most `OUTAGE_BACKOFF_MAX_S` apart. The count starts again when a driver is steady, or the pipeline is stopped.
@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ops.drivers.driver_status import PipelineStatus, is_up
+from ops.drivers.driver_status import HEARTBEAT_STALE_S, PipelineStatus, is_up
 from ops.drivers.recovery_status import running_restore
 from ops.drivers.restarts import STEADY_S, Action, RestartRow
-from pipelines.metastore.progress import Condition, judge, progress_of
+from pipelines.metastore.progress import FINAL_POINTS, Condition, judge, progress_of
 from pipelines.metastore.registry import DEAD, RUNNING, STOPPED, DriverRow
 
 BACKOFF_FIRST_S = 5.0
@@ -72,6 +72,14 @@ class Situation:
         """Whether a live driver is in a restore that advances."""
         restore = running_restore(self.driver) if is_up(self.status) else None
         return restore is not None and not restore.is_stuck
+
+    @property
+    def takes_last_points(self) -> bool:
+        """Whether a driver with a fresh heartbeat awaits a copy of Spark's state. It gives up if that stalls."""
+        driver = self.driver
+        if driver is None or self.now - driver.heartbeat_at > HEARTBEAT_STALE_S:
+            return False
+        return FINAL_POINTS in (driver.progress or {})
 
     @property
     def ends_count(self) -> bool:
@@ -133,6 +141,8 @@ def decide(situation: Situation, observer: Observer) -> Decision:
             return Decision(Action.WAIT, "is stopped, as desired")
         if observer.seen_s < max(STOP_GRACE_S, observer.grace_s):
             return Decision(Action.WAIT, f"has been stopping for {observer.seen_s:.0f} s")
+        if situation.takes_last_points:
+            return Decision(Action.WAIT, "is taking its last restore points")
         return Decision(Action.STOP, f"should have stopped {observer.seen_s:.0f} s ago")
     needed = _needed(situation, observer)
     if needed.action is Action.WAIT:

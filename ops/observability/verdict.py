@@ -230,7 +230,7 @@ def _is_kafka_down(settings: Settings, lags: Mapping[str, PipelineLag]) -> bool:
 
 def _has_failed_write(seen: PipelineStatus, state: State, live: DriverRow | None) -> bool:
     if state is State.FINISHED:
-        return bool(seen.error)
+        return bool(seen.error) and seen.trouble != Trouble.NO_POINTS
     return live is not None and (live.progress or {}).get("trouble") == Trouble.FAILED_WRITE
 
 
@@ -464,6 +464,8 @@ def _warning(
         cause = f"A batch of {overdue} is busy, but has run far longer than its usual ones."
         runbook = "See `rollforward runbook RollforwardCommitStalled`."
         return Health.WARNING, "Running, in an overdue batch", f"{cause} {runbook}"
+    if state == FINISHED and seen.trouble == Trouble.NO_POINTS:
+        return Health.WARNING, "Finished, without a restore point", _sentence(seen.error)
     if state == FINISHED and seen.error:
         return Health.WARNING, "Finished, a write failed", _sentence(seen.error)
     if is_up(seen) and seen.trouble == Trouble.FAILED_WRITE:

@@ -501,6 +501,11 @@ class Settings(BaseSettings):
         description="Garbage collection thins a pipeline's restore points to one per hour, and then deletes the oldest, "
         "despite `snapshot_retention_s`, until the snapshots fit this size. 0 is unlimited.",
     )
+    snapshot_spark_state_copies: _Count = Field(
+        10,
+        description="The restore points of a query with state on Spark are thinned to fit this many times its largest "
+        "state, which counts as at least 100 MB. With 0, such a query gets no restore points.",
+    )
     snapshot_minimum_age_s: Annotated[float, Field(gt=0)] = Field(
         86_400.0,
         description="Garbage collection keeps unreferenced files younger than this, "
@@ -609,6 +614,7 @@ class Settings(BaseSettings):
             pin_life_s=self.snapshot_pin_life_s,
             recovery_time_s=self.recovery_time_s,
             stored_bytes_max=self.snapshot_stored_bytes_max,
+            spark_state_copies=self.snapshot_spark_state_copies,
         )
 
     def archive_config(self) -> ObjectsConfig | None:

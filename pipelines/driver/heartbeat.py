@@ -120,15 +120,18 @@ class Heartbeat:
         """Whether the query had a pending backfill request at the last heartbeat."""
         return query in self._requested
 
-    def end(self, state: str, error: str, *, is_transient: bool = False, cause: ErrorRecord | None = None) -> None:
+    def end(
+        self, state: str, error: str, *, is_transient: bool = False, cause: ErrorRecord | None = None, trouble: str = ""
+    ) -> None:
         """Flush the pending reports and write the final heartbeat. Both time out if the registry does not respond.
 
-        `is_transient` says that a dependency is at fault, so the driver is restarted sooner.
+        `is_transient` says that a dependency is at fault, so the driver is restarted sooner. `trouble` is the kind of an
+        `error` that is only a warning.
         """
         if self._lease is not None:
             self._lease.end()
         self._reports.close(_REPORTS_S)
-        final = (state, error, is_transient, cause)
+        final = (state, error, is_transient, cause, trouble)
         last = threading.Thread(target=self._write_final, args=final, daemon=True, name="last-heartbeat")
         last.start()
         last.join(_REPORTS_S)
@@ -139,11 +142,13 @@ class Heartbeat:
                 state=state,
             )
 
-    def _write_final(self, state: str, error: str, is_transient: bool, cause: ErrorRecord | None) -> None:
+    def _write_final(self, state: str, error: str, is_transient: bool, cause: ErrorRecord | None, trouble: str) -> None:
         # No regular heartbeat may overwrite the final one.
         with self._write_lock:
             self._ended.set()
-            self._log_database_errors(lambda: self._write(state, [], error, is_transient=is_transient, cause=cause))
+            self._log_database_errors(
+                lambda: self._write(state, [], error, is_transient=is_transient, trouble=trouble, cause=cause)
+            )
         self._now.set()
         self._poll_due.set()
 

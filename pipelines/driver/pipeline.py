@@ -136,7 +136,7 @@ class PipelineDriver:
             revision=pipeline.revision,
             troubles=self._troubles,
             blocker=self._blocker,
-            progress=lambda: self._progress.report(),
+            progress=self._progress_report,
         )
         self._batch_rows = MergedReports(self._write_batch_row, report_window_s(settings))
         self._drivers: list[QueryDriver] = []
@@ -450,7 +450,9 @@ class PipelineDriver:
         self._attempt(self._traces.close)
         jvm.remove_files(self._work)
         if failed is None:
-            self._heartbeat.end(self._final_state(), self._final_warning())
+            troubles = [(kind, text) for kind, text in self._final_troubles() if text]
+            warning = "; ".join(text for _, text in troubles)
+            self._heartbeat.end(self._final_state(), warning, trouble=troubles[0][0] if troubles else "")
         else:
             state = "fenced" if isinstance(failed, Fenced) else "failed"
             self._heartbeat.end(state, cause, is_transient=fault_of(failed) is not None, cause=record)
@@ -621,9 +623,12 @@ class PipelineDriver:
         error = next(filter(None, (driver.failures.error for driver in list(self._drivers))), None)
         return None if error is None or self._application.trouble else error.masked(self._secrets.masked)
 
-    def _final_warning(self) -> str:
-        """What the status still shows after an end without an error."""
-        return ""
+    def _final_troubles(self) -> list[tuple[Trouble, str]]:
+        """What the status still shows after an end without an error, most serious first."""
+        return []
+
+    def _progress_report(self) -> dict[str, Any]:
+        return self._progress.report()
 
     def _failed_writes(self) -> list[str]:
         """The warnings about writes whose errors a script has caught."""

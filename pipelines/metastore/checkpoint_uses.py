@@ -2,7 +2,7 @@
 
 This is stored with the desired state, so it is in the command log and outlives the disks of a machine.
 
-    in use      the checkpoint is expected, so a start without it fails if it would do harm
+    in use      the checkpoint is expected, so a start without it that would do harm rebuilds it, or fails
     released    a person has stopped the pipeline since, and may have deleted it on purpose
     missed      a driver has found this checkpoint gone, or another one of the pipeline; no stop releases it
     disposable  the script itself deletes it, or makes it with `tempfile`
@@ -35,6 +35,9 @@ class CheckpointUse:
     location: a hash of its URL, which may hold a secret.
     query_id: the id that Spark has stored in it, which a driver first saw at the Unix time `since`.
     code: for a disposable one instead, the fingerprint of the script that has disposed of it.
+    start_id: that of the query's last start, if its sink has no log. It is stored before the start reaches Spark.
+    rebuilt_as: the last batch id that a driver has given it in a rebuild. A copy that ends earlier is outdated.
+    is_suspect: `recover` has asked the next start to check its state.
     """
 
     state: str = IN_USE
@@ -42,6 +45,9 @@ class CheckpointUse:
     query_id: str = ""
     since: float = 0.0
     code: str = ""
+    start_id: str = ""
+    rebuilt_as: int | None = None
+    is_suspect: bool = False
 
 
 Uses = Mapping[str, CheckpointUse]
@@ -64,7 +70,8 @@ def with_uses(desired: Mapping[str, Any], uses: Uses) -> dict[str, Any]:
 def after_start(uses: Uses, cause: Cause, *, was_stopped: bool, is_scheduled: bool) -> Uses:
     """The entries once the pipeline is marked as running. A scheduled one is meant to run between its runs too."""
     if cause is Cause.RECOVERY:
-        return _changed(uses, RELEASED, to=IN_USE)
+        expected = _changed(uses, RELEASED, to=IN_USE)
+        return {name: replace(use, is_suspect=bool(use.location)) for name, use in expected.items()}
     # Not at the stop, which an earlier release may have made.
     return _changed(uses, IN_USE, to=RELEASED) if was_stopped and not is_scheduled else uses
 
@@ -80,7 +87,7 @@ def after_report(uses: Uses, query: str, use: CheckpointUse) -> Uses:
     A driver ends at the first checkpoint that it misses. The others have probably gone with it, so a stop during the
     repair must not release them.
     """
-    if use.state == MISSED:
+    if use.state == MISSED and uses.get(query, CheckpointUse()).state != MISSED:
         uses = _changed(uses, IN_USE, RELEASED, to=MISSED)
     return {**uses, query: use}
 

@@ -64,9 +64,10 @@ _REPORTED = (
     "in_use",
     "in_use_refs",
     "write_refs",
-    "rewind_obstacle",
     "replay",
 )
+# More such fields, for which an empty value is a finding too.
+_REPORTED_IF_EMPTY = ("differences", "rewind_obstacle")
 # The fields of a script on which its rows depend. A driver compares the values of its variables.
 _COMPUTATION = ("code", "packages", "time_zone", "spark_version")
 # What a deploy declares for backfills. It leaves out those that it removes.
@@ -133,8 +134,8 @@ def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources:
 
 
 def _reported(query: dict[str, Any]) -> dict[str, Any]:
-    """What a driver has found out about a known query. An empty list of differences is a finding too."""
-    return {field: value for field, value in query.items() if field == "differences" or (field in _REPORTED and value)}
+    """What a driver has found out about a known query."""
+    return {name: value for name, value in query.items() if name in _REPORTED_IF_EMPTY or (name in _REPORTED and value)}
 
 
 def _sources(topics: Iterable[str]) -> list[SourceEntry]:

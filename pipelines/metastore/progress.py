@@ -15,6 +15,8 @@ from pipelines.metastore.registry import DriverRow
 
 LATE_S = 60.0
 RETRYING_S_MAX = 120.0
+# A field of a driver's report while it awaits the last restore points of queries with state. It changes as they advance.
+FINAL_POINTS = "final_points"
 
 
 class Trouble(StrEnum):

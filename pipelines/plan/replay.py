@@ -21,6 +21,7 @@ class Cause(StrEnum):
     EXPIRING_DUPLICATES = "expiring-duplicates"
     INITIAL_STATE = "initial-state"
     RATE_LIMIT = "rate-limit"
+    UNEVEN_SOURCES = "uneven-sources"
 
     @property
     def text(self) -> str:
@@ -37,9 +38,10 @@ _TEXTS = {
     Cause.EXPIRING_DUPLICATES: "dropDuplicatesWithinWatermark keeps other rows when records arrive at another pace",
     Cause.INITIAL_STATE: "the initial state of a stateful processor may have changed since the query began",
     Cause.RATE_LIMIT: "maxOffsetsPerTrigger can let one partition advance the watermark past the rows of another",
+    Cause.UNEVEN_SOURCES: "its sources share a watermark, and Delta's limit per batch can let one advance it past the rows of another",
 }
 # A backfill ignores rate limits, and joins static rows only with --current-tables.
-_OF_BACKFILLS = frozenset(Cause) - {Cause.RATE_LIMIT, Cause.STATIC_CLOCK}
+_OF_BACKFILLS = frozenset(Cause) - {Cause.RATE_LIMIT, Cause.STATIC_CLOCK, Cause.UNEVEN_SOURCES}
 # A restore point has the initial state. Whether a rate limit cuts a replay depends on its offsets.
 _OF_REWINDS = frozenset(Cause) - {Cause.INITIAL_STATE, Cause.RATE_LIMIT}
 
@@ -51,6 +53,7 @@ class ReplayVerdict:
     joins: its static sides.
     can_remove_rows: a rewind restores its sink, unless there is a `sink_obstacle`, for which it is rejected.
     filters: a hash of the values in its conditions; empty if it has none, or if the hash is of other code.
+    has_state: it needs a state store.
     """
 
     causes: tuple[Cause, ...] = ()
@@ -58,6 +61,7 @@ class ReplayVerdict:
     can_remove_rows: bool = False
     filters: str = ""
     sink_obstacle: str = ""
+    has_state: bool = False
 
     @property
     def against_backfills(self) -> tuple[Cause, ...]:
@@ -84,4 +88,5 @@ class ReplayVerdict:
     def from_json(cls, stored: Mapping[str, Any]) -> ReplayVerdict:
         joins = tuple(TableRef(*each) for each in stored["joins"])
         causes = tuple(map(Cause, stored["causes"]))
-        return cls(causes, joins, stored["can_remove_rows"], stored["filters"], stored.get("sink_obstacle", ""))
+        optional = {name: stored[name] for name in ("sink_obstacle", "has_state") if name in stored}
+        return cls(causes, joins, stored["can_remove_rows"], stored["filters"], **optional)

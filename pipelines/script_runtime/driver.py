@@ -13,6 +13,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import structlog
 from pyspark import SparkContext
@@ -28,7 +29,7 @@ from pipelines.metastore.checkpoint_uses import Cause
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.pipeline_body import revision_of
-from pipelines.metastore.progress import Trouble
+from pipelines.metastore.progress import FINAL_POINTS, Trouble
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.validate import find_body
@@ -333,8 +334,13 @@ class ScriptDriver(PipelineDriver):
     def _blocker(self) -> ErrorRecord | None:
         return super()._blocker() or next(iter(self._restarted.errors()), None)
 
-    def _final_warning(self) -> str:
-        return "; ".join(filter(None, self._failed_writes())) if self._has_finished else ""
+    def _final_troubles(self) -> list[tuple[Trouble, str]]:
+        writes = [(Trouble.FAILED_WRITE, text) for text in self._failed_writes() if self._has_finished]
+        return writes + [(Trouble.NO_POINTS, each.final_warning) for each in list(self._launcher.spark_points.values())]
+
+    def _progress_report(self) -> dict[str, Any]:
+        copied = sum(each.final_progress for each in list(self._launcher.spark_points.values()))
+        return super()._progress_report() | ({FINAL_POINTS: copied} if copied else {})
 
     def _failed_writes(self) -> list[str]:
         return [each.warning for each in list(self._launcher.failed_writes.values())]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pyspark.sql import SparkSession
 
 from pipelines.spark.errors import JavaError
+from pipelines.spark.java import java_causes
 
 # Spark, Hive and Trino ignore names that begin with an underscore.
 OWN_FOLDER = "_rollforward"
@@ -26,6 +28,7 @@ class Folder:
         java: Any = session._jvm
         self._path_class = java.org.apache.hadoop.fs.Path
         self._java = java
+        self._gateway: Any = session.sparkContext._gateway
         self.options = dict(options or {})
         extra = self._java.PythonUtils.toScalaMap(self.options)
         given = self._path_class(path)
@@ -62,6 +65,24 @@ class Folder:
             return []
         return [status.getPath().getName() for status in self._fs.listStatus(self.path(folder))]
 
+    def many_names(self, folder: str) -> list[str]:
+        """Like `names`, in a fixed number of calls to the JVM."""
+        # Py4J passes on only arrays of the exact class, and this overload never returns those of a subclass.
+        wanted = self._gateway.new_array(self._path_class, 1)
+        wanted[0] = self.path(folder)
+        try:
+            paths = self._java.org.apache.hadoop.fs.FileUtil.stat2Paths(self._fs.listStatus(wanted))
+        except JavaError:
+            if self.exists(folder):
+                raise
+            return []
+        if not len(paths):
+            return []
+        # No name has a slash, so none contains the separator.
+        separator = f",{paths[0].getParent().toString().rstrip('/')}/"
+        listed = self._java.org.apache.commons.lang3.ArrayUtils.toString(paths)
+        return f",{listed[1:-1]}".split(separator)[1:]
+
     def files(self, folder: str) -> Iterator[str]:
         """The files below a folder at any depth, relative to it."""
         if self.exists(folder):
@@ -88,9 +109,15 @@ class Folder:
         return self._content(name) if self.exists(name) else None
 
     def _content(self, name: str) -> bytes:
+        with self.stream(name) as stream:
+            return bytes(stream.readAllBytes())
+
+    @contextmanager
+    def stream(self, name: str) -> Iterator[Any]:
+        """Hadoop's `FSDataInputStream` of a file."""
         stream = self._fs.open(self.path(name))
         try:
-            return bytes(stream.readAllBytes())
+            yield stream
         finally:
             stream.close()
 
@@ -136,6 +163,22 @@ def in_parallel(call: Callable[[Item], Result], each_of: Iterable[Item]) -> list
     """The results of calls that mostly wait for a file system, in order. No thread outlives this call."""
     with ThreadPoolExecutor(_PARALLEL_CALLS, thread_name_prefix="files") as threads:
         return list(threads.map(call, each_of))
+
+
+def compressed(session: SparkSession, codec: str, content: bytes) -> bytes:
+    """The content as Spark's codec of this name writes it."""
+    java: Any = session._jvm
+    written = java.java.io.ByteArrayOutputStream()
+    found = java.org.apache.spark.io.CompressionCodec.createCodec(session._jsc.sc().conf(), codec)
+    stream = found.compressedOutputStream(written)
+    stream.write(content)
+    stream.close()
+    return bytes(written.toByteArray())
+
+
+def is_checksum_error(error: BaseException) -> bool:
+    """Whether a file's content does not match the checksum that Hadoop has stored beside it."""
+    return any(cause.getClass().getSimpleName() == "ChecksumException" for cause in java_causes(error))
 
 
 def hadoop_conf(session: SparkSession) -> Any:

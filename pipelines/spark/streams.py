@@ -24,16 +24,22 @@ def stop_query(query: StreamingQuery, context: SparkContext) -> None:
 
     Spark cancels the group twice in any case, and logs a warning each time that it is empty.
     """
-    execution, java = query._jsq.streamingQuery(), context._jvm
-    assert java is not None
-    execution.state().set(
-        getattr(getattr(java, "org.apache.spark.sql.execution.streaming.runtime.TERMINATED$"), "MODULE$")
-    )
+    execution = query._jsq.streamingQuery()
+    begin_no_trigger(query, context)
     if execution.queryExecutionThread().isAlive():
         _cancel_jobs(query.runId, context)
         execution.interruptAndAwaitExecutionThreadTermination()
         # The query's thread may have submitted another job before it ended.
         _cancel_jobs(query.runId, context)
+
+
+def begin_no_trigger(query: StreamingQuery, context: SparkContext) -> None:
+    """Let a query finish the trigger that it is in, and then end. One that waits for its next trigger ends only then."""
+    java = context._jvm
+    assert java is not None
+    query._jsq.streamingQuery().state().set(
+        getattr(getattr(java, "org.apache.spark.sql.execution.streaming.runtime.TERMINATED$"), "MODULE$")
+    )
 
 
 def _cancel_jobs(group: str, context: SparkContext) -> None:

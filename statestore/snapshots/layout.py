@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from statestore.config import TaskSpec
 
-_MANIFEST = re.compile(r"(\d{20})\.json")
+_MANIFEST = re.compile(r"([\d-]\d{19})\.json")
 _TASK = re.compile(r"[^/]+/(?P<query>[^/]+)/(?P<topic>id_[^/]+)/\d+/")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
@@ -48,7 +48,7 @@ class TaskLayout:
         return f"{self.prefix}marks/"
 
     def manifest(self, batch: int) -> str:
-        """The key of a batch's manifest. It is zero-padded, so that keys sort by batch."""
+        """The key of a batch's manifest. It is zero-padded, so that keys sort by batch. Spark's state has a batch -1."""
         return f"{self.manifests}{batch:020}.json"
 
     def file(self, sha256: str) -> str:

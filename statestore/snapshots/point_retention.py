@@ -25,7 +25,8 @@ from statestore.snapshots.retention import StoredBytes, size_cutoff_ms
 _HOUR_MS = 3_600_000
 # The order in which points get their share of the size limit.
 _NEWEST, _REPLACEMENT, _HOURLY, _OTHER = range(4)
-# A pipeline's tasks, by the id of their batches topic and their number.
+# A pipeline's tasks, by the id of their batches topic and their number. Spark's state is task 0 of its
+# store's prefix.
 Tasks = Mapping[tuple[str, int], Repository]
 _Snapshot = tuple[Repository, int]
 
@@ -82,6 +83,11 @@ def _candidates(store: PointStore, entries: Sequence[PointEntry], tasks: Tasks) 
             ranks[entry] = _REPLACEMENT
         elif entry.at_ms // _HOUR_MS != following.at_ms // _HOUR_MS:
             ranks[entry] = _HOURLY
+    if (own := tasks.get((store.prefix, 0))) is not None:
+        stored = own.manifests()
+        return [
+            _Candidate(each, ranks.get(each, _OTHER), ((own, each.batch),) * (each.batch in stored)) for each in entries
+        ]
     listed = {(entry.batch, entry.at_ms): entry for entry in entries}
     candidates = []
     for point in store.read_all(entries):

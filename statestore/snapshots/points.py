@@ -2,11 +2,13 @@
 
     <pipeline>/restore.points/<query>/<incarnation>/point_<batch>_<time in ms>_<revision>_<reason>.json
                                                     undone_<batch>_<batch>
+                                                    stopped_<batch>_<id of a start>
                                                     compaction_..., see `compaction.py`
 
 A point is written after all the snapshots that it names, and deleted before them. Its key has all that choosing a point
 needs, so that takes one listing. An empty `undone` object says that a rewind has discarded the batches after the first
-number, up to the second. Batch numbers are not reused, so it also covers a point that is written late.
+number, up to the second. Batch numbers are not reused, so it also covers a point that is written late. An empty `stopped`
+object says that a run of a query on Spark has ended at the point of that batch, and had begun no later batch.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ FORMAT = 1
 START, INTERVAL, STOP, REPLACEMENT = "start", "interval", "stop", "replacement"
 _POINT = re.compile(r"point_(?P<batch>-?\d+)_(?P<at_ms>\d+)_(?P<revision>\d+)_(?P<reason>[a-z]+)\.json")
 _UNDONE = re.compile(r"undone_(?P<after>-?\d+)_(?P<until>-?\d+)")
+_STOPPED = "stopped_"
 _STORE = re.compile(r"(?P<query>[^/]+)/id_(?P<incarnation>[^/]+)/[^/]+")
 
 
@@ -103,6 +106,16 @@ class PointStore:
         if after < until:
             self.objects.put(f"{self.prefix}undone_{after}_{until}", b"")
 
+    def record_stop(self, batch: int, start: str) -> None:
+        """Record that the run with this id has ended at the point of this batch."""
+        earlier = [self.prefix + name for name in self._names() if name.startswith(_STOPPED)]
+        self.objects.delete(earlier)
+        self._mark(f"{_STOPPED}{batch}_{start}")
+
+    def has_stopped_at(self, batch: int, start: str) -> bool:
+        """Whether that was recorded."""
+        return f"{_STOPPED}{batch}_{start}" in self._names()
+
     def record_compaction(self, topic: str, at_ms: int, compaction: Compaction | None) -> None:
         """Record a source topic's settings at this time, unless they are the same as before."""
         if not self.compaction().ends_with(topic, compaction):
@@ -145,6 +158,7 @@ class PointStore:
             oldest = min((entry.batch for entry in kept), default=math.inf)
             unneeded = [name for name, batches in _undone_batches(names).items() if batches.stop <= oldest]
             unneeded += CompactionHistory(names).unneeded(min((entry.at_ms for entry in kept), default=None))
+            unneeded += [name for name in names if name.startswith(_STOPPED) and not kept]
             self.objects.delete([self.prefix + name for name in unneeded])
 
     def forget_lost(self, *, after: int, before_ms: int) -> None:

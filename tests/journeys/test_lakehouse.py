@@ -95,10 +95,11 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
     edit("refine.py", 'F.sum("cent")', 'F.sum("cents")')
     user.await_equal([("north", 112), ("south", 24)], gold)
 
-    # Revision 2 of bronze takes the amounts for euros. Its wrong rows reach gold.
+    # Revision 2 of bronze takes the amounts for euros. Its wrong rows reach gold, but silver still knows order e.
     all_was_well = datetime.now(UTC).isoformat()
     edit("ingest.py", '.select("order.*")', '.select("order.*").withColumn("cents", F.col("cents") * 100)')
     user.run(f"{deploy_ingest} --replace -- {broker}")
+    order("e", "north", 10, "11:00")
     order("h", "south", 200, "11:30")
     user.await_equal([("north", 112), ("south", 20_024)], gold)
 
@@ -109,7 +110,7 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
         backfill: "queries that stream from the sink would stop or get rows twice",
         "rollforward backfill refine --query silver --from 2026-03-01 --to 2026-03-02": "cannot be recomputed",
         undo: "other queries stream from the sink",
-        f"rollforward rewind refine --query silver --at {all_was_well} --yes": "query cannot be rewound",
+        f"rollforward rewind refine --query silver --at {all_was_well} --yes": "other queries stream from the sink",
         f"rollforward rewind refine --query gold --at {all_was_well} --yes": "would come twice",
     }.items():
         assert reason in user.run(attempt, code=1)
@@ -128,4 +129,4 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
     user.await_equal([("north", 512), ("south", 224)], gold)
     orders = [("b", 2), ("c", 4), ("e", 10), ("f", 20), ("g", 100), ("h", 200), ("i", 400)]
     assert orders == silver()
-    assert sorted([*orders, ("e", 10)]) == bronze()
+    assert sorted([*orders, ("e", 10), ("e", 10)]) == bronze()

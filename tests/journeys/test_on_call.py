@@ -1,4 +1,4 @@
-"""A night on call under `rollforward up`: Dagster repairs a lost disk, answers an alert, and backfills late rows.
+"""A night on call under `rollforward up`: Dagster repairs a lost disk and checkpoint, answers an alert, and backfills late rows.
 
 It follows the guides "Snapshot, recover and verify state", "Set up alerts" and "Backfill results". The test posts the
 alert as Alertmanager would. The nightly tier has the real Prometheus and Alertmanager.
@@ -9,15 +9,20 @@ import os
 import shutil
 import signal
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
+import pyarrow as pa
 import requests
+from deltalake import write_deltalake
 
 from ops.actions.dagster_reload import ask_graphql
 from tests.journeys.intervals import BACKFILL_CRON
 from tests.journeys.topics import latest, send
 from tests.journeys.user import HOME, WAIT_S
+from tests.support.delivery.delta_reader import read_delta
 from tests.support.feed import create_topic
 from tests.support.gallery import GALLERY
+from tests.support.sinks import DELTA
 
 RUNS = "{ runsOrError { ... on Runs { results { jobName status tags { key value } } } } }"
 
@@ -38,6 +43,15 @@ def post_alert(stack, name, pipeline):
     login = {"Authorization": f"Bearer {(HOME / 'api-token').read_text().strip()}"}
     answer = requests.post(f"{stack['api_url']}/alerts", json={"alerts": [alert]}, headers=login, timeout=WAIT_S)
     assert 202 == answer.status_code, answer.text
+
+
+def sign_in(*riders):
+    write_deltalake("tables/sign_ins", pa.table({"rider": riders}), mode="append")
+
+
+def riders():
+    has_commits = any(Path("tables/riders").glob("_delta_log/*.json"))
+    return sorted(read_delta("tables/riders")["rider"].to_pylist()) if has_commits else []
 
 
 def test_dagster_handles_a_night_on_call(user):
@@ -84,9 +98,28 @@ def test_dagster_handles_a_night_on_call(user):
     user.await_equal(True, lambda: bool(finished_runs(stack, "recover_pipeline")))
     recovery = finished_runs(stack, "recover_pipeline")[0]
     assert ("SUCCESS", "bikes") == (recovery["status"], recovery["rollforward/pipeline"])
-    assert set(recovery["rollforward/plan"].split(", ")) <= {"snapshot", "changelog replay"}
+    assert recovery["rollforward/plan"] in ("snapshot", "changelog replay, snapshot")
     user.await_equal(expected, rides)
     assert "Stores that differ: 0." in user.read("rollforward verify bikes")
+
+    # A job with state on Spark loses its checkpoint. It still knows the riders that it has seen.
+    shutil.copy(Path(__file__).with_name("on_call") / "riders.py", ".")
+    sign_in("ada", "bo", "ada")
+    assert "removes the rows" in user.run(f"rollforward deploy riders.py --pipeline riders --packages {DELTA}")
+    user.run("rollforward start riders")
+    user.await_equal(["ada", "bo"], riders)
+    user.await_equal(True, lambda: bool(user.poll("rollforward snapshots list riders --json")["rewind"]["earliest_ms"]))
+    driver = user.status("riders")["pid"]
+    os.kill(driver, signal.SIGSTOP)
+    shutil.rmtree("checkpoints/riders")
+    os.kill(driver, signal.SIGKILL)
+    sign_in("bo", "cy")
+    user.await_equal(["ada", "bo", "cy"], riders)
+    user.await_equal(2, lambda: len(finished_runs(stack, "recover_pipeline")))
+    recovery = finished_runs(stack, "recover_pipeline")[1]
+    assert ("SUCCESS", "snapshot") == (recovery["status"], recovery["rollforward/plan"])
+    user.run("rollforward stop riders")
+    assert 2 == len(user.poll("rollforward snapshots list riders --json")["snapshots"])
 
     # An alert says that the pipeline has stalled. Its run replaces the driver.
     driver = user.status("bikes")["pid"]

@@ -17,6 +17,11 @@ from tests.support.script_driver import ScriptPipeline
 QUERY = "numbers"
 
 
+def without_last_point():
+    """Within the block, a run ends as if its driver were killed before its next point."""
+    return patch("pipelines.script_runtime.queries.spark_points.SparkPoints.close")
+
+
 class SparkJob(ScriptPipeline):
     """One query, which computes `n` from the `id` of its `source`. `sink` is a format or a `foreachBatch` function."""
 

@@ -37,6 +37,10 @@ class PointHistory(PointStore):
             revision = max(revision, entry.revision)
         return entries
 
+    def of_checkpoint(self, query_id: str) -> list[PointEntry]:
+        """List the points of the checkpoint with this id."""
+        return self._stores[query_id].entries() if query_id in self._stores else []
+
     def read(self, entry: PointEntry) -> RestorePoint:
         """Raises `ObjectMissing`, `DataCorrupted` or `FormatUnsupported`."""
         point = replace(super().read(entry), revision=entry.revision)

@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from pyspark.sql import SparkSession
 
 from pipelines.admin.on_spark.locations import locations_of
 from pipelines.admin.on_spark.points import READ_AGAIN_HINT, Locations, SparkPosition, StreamedTable
+from pipelines.admin.on_spark.state import opened_state, why_unreadable
 from pipelines.admin.replay_start import MARGIN_MS, ReplayStart
 from pipelines.admin.script_query import FoundQuery
 from pipelines.checkpoint.entries import is_table_offset, parse_offset
-from pipelines.checkpoint.move_back import StatelessCheckpoint
+from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.move_back import MovableCheckpoint
+from pipelines.checkpoint.state import IncompleteState, UnknownState, operators_of
+from pipelines.checkpoint.state_folder import state_folder, work_folder
 from pipelines.config.masking import without_secrets
-from pipelines.scripts.compiler.rewind_obstacle import HAS_STATE
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
 from pipelines.tables.open import open_folder
 from pipelines.tables.sources import WHOLE_TABLE, SourceTable, next_version
 from statestore.errors import InvalidInput
+
+_OTHER_CODE_HINT = "rewind with --revert, or deploy code that keeps the state of that time"
+_NOT_TRIED = "its script starts it after the first wait, and the code that will replay has not yet run on this state"
 
 
 def check_position(
@@ -31,12 +41,10 @@ def check_position(
     It also returns, for each table whose log expires, by when the replay has to start.
     """
     locations = _locations(found, position)
-    checkpoint = StatelessCheckpoint(found.session, locations.checkpoint)
+    checkpoint = MovableCheckpoint(found.session, locations.checkpoint)
     _require_own(found, checkpoint, locations, position, query_ids)
     last = _last_offsets(checkpoint, batch, position)
-    if checkpoint.has_state():
-        raise _refusal(found, HAS_STATE)
-    if checkpoint.is_empty():
+    if checkpoint.is_empty() or not checkpoint.is_readable():
         has_same_sources = [each[0] for each in position.sources] == [each[0] for each in found.record.sources]
     else:
         has_same_sources = len(checkpoint.planned().offsets) == len(position.offsets)
@@ -51,6 +59,46 @@ def check_position(
         if is_table_offset(start):
             latest_ms += require_table_input(found.session, locations.tables, start, end, replay)
     return last, latest_ms
+
+
+def check_state(found: FoundQuery, position: SparkPosition, has_run_on_it: bool) -> None:
+    """Raise `InvalidInput` unless the point's state is whole, and the query can continue from it.
+
+    has_run_on_it: the query's code has computed a batch on the point's checkpoint, where Spark never changes a schema.
+    """
+    files = CheckpointFiles(found.session, _locations(found, position).checkpoint)
+    if found.frame is not None:
+        needs_state = has_state(jvm.analyzed(found.frame))
+    else:
+        needs_state = position.state is not None if has_run_on_it else bool(files.numbers("state") or position.state)
+    if needs_state != (position.state is not None):
+        reason = "it had no state then" if needs_state else "it had state then, and the code that will replay has none"
+        raise _refusal(found, reason, _OTHER_CODE_HINT)
+    with opened_state(found.session, found.settings, position, verifies=True) as copy:
+        if copy is None:
+            return
+        _require_known_content(found, files)
+        if found.frame is not None and found.planned is not None:
+            reason = why_unreadable(found.frame, found.planned.writer.output_mode, copy)
+        else:
+            reason = "" if has_run_on_it else _NOT_TRIED
+        if reason:
+            raise _refusal(found, reason, _OTHER_CODE_HINT)
+
+
+def _require_known_content(found: FoundQuery, files: CheckpointFiles) -> None:
+    # The rewind replaces a state that is incomplete.
+    with work_folder(found.session) as work, suppress(IncompleteState):
+        try:
+            operators_of(state_folder(files, work), sys.maxsize)
+        except UnknownState as error:
+            raise _refusal(found, str(error), "move it away if Spark does not need it") from None
+
+
+def rate_limit(found: FoundQuery) -> int:
+    """The lowest `maxOffsetsPerTrigger` of the query's sources; 0 if that is not known."""
+    sources = () if found.frame is None else stream_sources(found.frame)
+    return min((int(each["maxoffsetspertrigger"]) for _, each in sources if "maxoffsetspertrigger" in each), default=0)
 
 
 def require_table_input(
@@ -91,11 +139,15 @@ def restore_position(
 ) -> tuple[int, Sequence[str] | None]:
     """Move the checkpoint back, or rebuild it. Returns its last batch id, and the offsets that it had before this call."""
     locations = _locations(found, position)
-    checkpoint = StatelessCheckpoint(found.session, locations.checkpoint)
+    checkpoint = MovableCheckpoint(found.session, locations.checkpoint)
     _require_own(found, checkpoint, locations, position, query_ids)
     last = _last_offsets(checkpoint, batch, position)
     sink = open_folder(found.session, locations.file_sink) if locations.file_sink else None
-    return checkpoint.move_back(position.query_id, batch, position.offsets, sink, known_batch=known_batch), last
+    with opened_state(found.session, found.settings, position, verifies=False) as state:
+        moved = checkpoint.move_back(
+            position.query_id, batch, position.offsets, sink, known_batch=known_batch, state=state
+        )
+    return moved, last
 
 
 def _locations(found: FoundQuery, position: SparkPosition) -> Locations:
@@ -107,20 +159,20 @@ def _locations(found: FoundQuery, position: SparkPosition) -> Locations:
 
 def _require_own(
     found: FoundQuery,
-    checkpoint: StatelessCheckpoint,
+    checkpoint: MovableCheckpoint,
     locations: Locations,
     position: SparkPosition,
     query_ids: Collection[str],
 ) -> None:
     """Raise `InvalidInput` unless the checkpoint is one of the query's, or is lost from where it was at the point."""
-    if query_id := checkpoint.query_id():
+    if query_id := checkpoint.is_readable() and checkpoint.query_id():
         if query_id not in {*query_ids, position.query_id}:
             raise _refusal(found, "another job has replaced its checkpoint since then")
     elif without_secrets(locations.checkpoint) != position.locations.checkpoint:
         raise _refusal(found, "its checkpoint had another location then")
 
 
-def _last_offsets(checkpoint: StatelessCheckpoint, batch: int, position: SparkPosition) -> Sequence[str] | None:
+def _last_offsets(checkpoint: MovableCheckpoint, batch: int, position: SparkPosition) -> Sequence[str] | None:
     return checkpoint.planned().offsets if checkpoint.continues(position.query_id, batch) else None
 
 

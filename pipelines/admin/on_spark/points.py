@@ -42,6 +42,14 @@ class Locations:
 
 
 @dataclass(frozen=True)
+class StoredState:
+    """A copy of Spark's state: the prefix of its objects in the snapshot storage, and the SHA-256 of its index."""
+
+    prefix: str
+    index: str
+
+
+@dataclass(frozen=True)
 class SparkPosition:
     """Where a query stood after a batch.
 
@@ -49,6 +57,7 @@ class SparkPosition:
     offsets: each source's line in Spark's offset log.
     sources: as in the query's record.
     topic_ids: by topic. Spark's offsets do not show that a topic was created again.
+    state: None for a query without any.
     """
 
     query_id: str
@@ -56,19 +65,21 @@ class SparkPosition:
     sources: Sequence[Sequence[str]]
     topic_ids: Mapping[str, str]
     locations: Locations
+    state: StoredState | None = None
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if value is not None}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> SparkPosition:
         """The inverse of `to_json`."""
         tables = [StreamedTable(**each) for each in stored["locations"]["tables"]]
-        return cls(**{**stored, "locations": Locations(**{**stored["locations"], "tables": tables})})
+        state = StoredState(**stored["state"]) if "state" in stored else None
+        return cls(**{**stored, "locations": Locations(**{**stored["locations"], "tables": tables}), "state": state})
 
 
 def restorable_record(row: PipelineDefinition, query: str) -> QueryRecord:
-    """The record of a query on Spark. Raises `InvalidInput` if its source or its state rules out a rewind."""
+    """The record of a query on Spark. Raises `InvalidInput` if its source or its kind of state rules out a rewind."""
     records = Script.from_json(row.script).queries if row.script else ()
     record = next((each for each in records if each.name == query and each.engine == SPARK), None)
     if record is None:

@@ -28,7 +28,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.checkpoint_uses import DISPOSABLE, CheckpointUse
 from pipelines.metastore.positions import Position, read_positions, record_position
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.plan.replay import ReplayVerdict
+from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.scripts.deployment.definition import SourceKind
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import reach
@@ -40,6 +40,10 @@ from statestore.snapshots.points import RestorePoint
 ScriptCall = Callable[..., Any]
 _KAFKA_NOTE = "Spark replays the records as one backlog, in a single batch unless the source sets maxOffsetsPerTrigger"
 _LOST_NOTE = "the checkpoint of that time is lost, and is rebuilt from the point"
+_STATE_NOTE = (
+    "its state and watermark are restored; in one backlog the watermark advances later, "
+    "so rows that the first pass dropped as late may be kept"
+)
 _DELTA_NOTE = (
     "Spark replays the table as one backlog, in batches of maxFilesPerTrigger; "
     "do not VACUUM that table until the query has caught up"
@@ -93,7 +97,7 @@ class SparkRewind:
     def check(self, point: RestorePoint) -> RewindCheck:
         """Say what a rewind to the point would do, or raise its refusal. It changes no data, and the query may run."""
         # Imported late, because it loads Spark.
-        from pipelines.admin.on_spark.in_script import check_position
+        from pipelines.admin.on_spark.in_script import check_position, check_state
 
         position = SparkPosition.from_json(point.position)
         starts = kafka_offsets(position.offsets)
@@ -105,6 +109,7 @@ class SparkRewind:
         last, tables_latest_ms = self._call(point.query, check_position, point.batch, position, start, self._query_ids)
         if last is None:
             self._require_rebuildable(position)
+        self._call(point.query, check_state, position, self._has_run_on(position))
         ends = self._read_until(last, starts)
         for topic in ends.keys() - starts.keys():
             if topic in self._record.topics or SourceKind.PATTERN in self._kinds:
@@ -117,6 +122,8 @@ class SparkRewind:
             notes.append(_LOST_NOTE)
         if position.locations.tables:
             notes.append(_DELTA_NOTE)
+        if position.state is not None:
+            notes.append(_STATE_NOTE)
         if start is not None:
             inputs = {topic: self._input(topic) for topic in (*starts, *ends)}
             notes += [note for topic in starts for note in inputs[topic].unrecorded_notes(point.at_ms)]
@@ -130,8 +137,23 @@ class SparkRewind:
         self.check(point)
 
     def differences(self, point: RestorePoint, verdict: ReplayVerdict) -> list[str]:
-        """There are none, because the query has no state."""
-        return []
+        """See `Rewindable`. Only a query with state has any."""
+        from pipelines.admin.on_spark.in_script import rate_limit
+
+        position = SparkPosition.from_json(point.position)
+        starts = kafka_offsets(position.offsets)
+        if position.state is None or not starts:
+            return []
+        reasons = []
+        if Cause.RATE_LIMIT in verdict.causes:
+            ends = self._read_until(None, starts)
+            partitions = sum(end > starts.get(t, {}).get(p, 0) for t, each in ends.items() for p, end in each.items())
+            if partitions > 1 and _offsets_between(starts, ends) > self._call(point.query, rate_limit):
+                reasons.append(Cause.RATE_LIMIT.text)
+        for source in (TopicInput(self._admin, topic, self._compaction, self._start) for topic in starts):
+            if source.found is not None and source.may_be_compacted(self._offsets(source, position), point.at_ms):
+                reasons.append(f"compaction may have deleted records of {source.name}")
+        return reasons
 
     def apply(self, point: RestorePoint, *, on_progress: Progress = lambda _step, _detail: None) -> Rewound:
         """Take the stopped query back. Until the query starts, this can be repeated, also after a kill."""
@@ -153,6 +175,13 @@ class SparkRewind:
         record_position(self._registry.engine, self._row, point.query, restored)
         self._registry.mark_incomplete(self._row.name, point.query)
         return Rewound(point.query, point.batch, batch, _offsets_between(starts, ends))
+
+    def _has_run_on(self, position: SparkPosition) -> bool:
+        """Whether a point shows that the code which will replay has computed a batch on this checkpoint."""
+        assert self._row.script is not None
+        revisions = {each.number for each in self._now.revisions if each.code == self._row.script["code"]}
+        entries = () if self._points is None else self._points.of_checkpoint(position.query_id)
+        return any(entry.revision in revisions for entry in entries)
 
     def _read_until(self, last: Sequence[str] | None, starts: TopicOffsets) -> TopicOffsets:
         """How far the query may have read: to the offsets of its `last` batch, or else to its topics' ends."""

@@ -53,10 +53,12 @@ from pipelines.script_runtime.queries.lost_checkpoints import LostCheckpoints
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
-from pipelines.script_runtime.queries.spark_points import SparkPoints
+from pipelines.script_runtime.queries.spark_points import SparkPoints, record_revision_without_points
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
+from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
+from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.fresh_start import fresh_folder
 from pipelines.scripts.compiler.latest import Ends, engine_starts
 from pipelines.scripts.compiler.lineage import target_location, with_lineage
@@ -350,11 +352,7 @@ class Launcher:
                 self.checkpoints.allow(warning)
             native.option("checkpointLocation", location)
         open_sink(session, writer).before_stream()
-        points = None
-        if location is not None and not planned.record.rewind_obstacle:
-            points = SparkPoints(self._row, frame, planned, location, self._settings, self._secrets.masked)
-            self.spark_points[name] = points
-            points.before_start()
+        points = None if location is None else self._begin_points(frame, planned, location)
         if own_agent():
             self._record_checkpoint(name, location)
         callback = GuardedCallback(writer.function, **self._guarding(planned, session)) if is_callback(writer) else None
@@ -405,6 +403,27 @@ class Launcher:
             points.follow(lambda: query.activity.finished_batch)
         self.backfills.on_spark(frame, planned, started.id, query.execution, lambda: query.isActive)
         return query
+
+    def _begin_points(self, frame: DataFrame, planned: PlannedQuery, location: str) -> SparkPoints | None:
+        """Record that a query on Spark is about to start. Returns what takes its restore points, if it gets any."""
+        name, points = planned.record.name, None
+        # The copies of a state that every run discards would only pile up.
+        if not planned.record.rewind_obstacle and (self.checkpoints.keeps(name) or not has_state(jvm.analyzed(frame))):
+            points = SparkPoints(
+                self._row, frame, planned, location, self._settings, self._secrets.masked, self._is_held
+            )
+            self.spark_points[name] = points
+            points.before_start()
+        else:
+            record_revision_without_points(frame.sparkSession, self._row, location)
+        start_id = self.checkpoints.record_start(frame.sparkSession, planned)
+        if points is not None:
+            points.start_id = start_id
+        return points
+
+    def _is_held(self) -> bool:
+        """Whether a rewind has begun, which needs the points that it has checked."""
+        return self._registry.pipeline(self._row.name).rewind is not None
 
     def _record_checkpoint(self, query: str, location: str | None) -> None:
         """Record whether the query's checkpoint, if it has one, allows another agent to take the pipeline over."""

@@ -1,12 +1,15 @@
 """Keeps a query on Spark from starting anew, unnoticed, because its checkpoint is gone.
 
-`metastore/checkpoint_uses.py` says when that fails, and when it only leaves a warning.
+`metastore/checkpoint_uses.py` says when that fails, and when it only leaves a warning. Before a start fails, it tries
+a `rebuild`, also of a checkpoint that is damaged.
 """
 
 from __future__ import annotations
 
 import hashlib
+import threading
 import time
+import uuid
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -16,8 +19,10 @@ from typing import TypeVar
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.admin.on_spark.history import PointHistory
 from pipelines.admin.on_spark.points import SparkPosition, spark_point_store
 from pipelines.checkpoint.files import last_planned, query_ids
+from pipelines.checkpoint.move_back import MovableCheckpoint
 from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
 from pipelines.driver.reporter import ReportQueue
@@ -33,6 +38,7 @@ from pipelines.metastore.validate import deployed_body
 from pipelines.script_runtime.queries.locations import absolute_refs
 from pipelines.script_runtime.queries.new_start import harm_of_new_start
 from pipelines.script_runtime.queries.own_deletions import OwnDeletions
+from pipelines.script_runtime.queries.rebuild import Rebuild, shows_batches
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets
@@ -41,6 +47,7 @@ from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import reach
+from statestore.recovery.planner import Strategy
 from statestore.snapshots.points import RestorePoint
 
 log = structlog.get_logger()
@@ -75,18 +82,77 @@ class LostCheckpoints:
         self._is_disposable[name] = planned.record.starts_afresh or self.deletions.has_disposed_of(folder.url())
         if self._is_disposable[name] or _has_harmless_sink(planned):
             return None
-        if last_planned(session, location) >= 0 or not self._had_batches(session, planned, folder):
+        if last_planned(session, location) >= 0:
+            self._repair(session, planned, folder)
+            return None
+        if not self._had_batches(session, planned, folder):
             return None
         if not (harm := harm_of_new_start(frame, planned.writer)):
             log.info("the checkpoint is gone; a new start does no harm", query=name)
             return None
         use, shown = self._use(name), self._shown(folder)
-        rewind, verdict = self._rewind_command(planned.record), planned.record.verdict
         if use.state == RELEASED:
+            rewind, verdict = self._rewind_command(planned.record), planned.record.verdict
             text = f"Query {name} has started anew, because its checkpoint {shown} was deleted. Such a start {harm}."
             can_undo = rewind and verdict is not None and verdict.can_remove_rows
             return StandingWarning(name, LOST_CHECKPOINT, f"{text} {rewind} undoes it." if can_undo else text)
-        self._report(name, replace(use, state=MISSED, location=_hashed(folder.url())))
+        inexact = self._try_rebuild(self._rebuild(session, planned, folder), planned, folder, "it was gone")
+        if inexact is not None:
+            raise self._missed(planned, folder, f"the query's checkpoint is gone, and a new start {harm}", inexact)
+        return None
+
+    def _repair(self, session: SparkSession, planned: PlannedQuery, folder: Folder) -> None:
+        """Rebuild a checkpoint that has batches if it is damaged, or raise `InvalidInput`."""
+        use, checkpoint = self._use(planned.record.name), MovableCheckpoint(session, folder.url())
+        if use.location != _hashed(folder.url()) or planned.record.rewind_obstacle:
+            return
+        skips_batches = planned.writer.options.get("asyncprogresstrackingenabled", "").lower() == "true"
+        damage = "" if use.state == RELEASED else checkpoint.damage(skips_batches=skips_batches)
+        is_behind = use.rebuilt_as is not None and last_planned(session, folder.url()) < use.rebuilt_as
+        if not damage and is_behind and checkpoint.is_readable() and checkpoint.query_id() == use.query_id:
+            damage = "it is a copy from before its rebuild"
+        rebuild = self._rebuild(session, planned, folder) if damage or use.is_suspect else None
+        if rebuild is not None and not damage and checkpoint.is_readable():
+            damage = rebuild.state_damage()
+        if damage and (inexact := self._try_rebuild(rebuild, planned, folder, damage)) is not None:
+            raise self._missed(planned, folder, f"the query's checkpoint is damaged: {damage}", inexact)
+
+    def _rebuild(self, session: SparkSession, planned: PlannedQuery, folder: Folder) -> Rebuild | None:
+        if (newest := self._newest(planned.record)) is None:
+            return None
+        return Rebuild(session, planned.writer, folder.url(), self._use(planned.record.name), *newest, self._settings)
+
+    def _try_rebuild(self, rebuild: Rebuild | None, planned: PlannedQuery, folder: Folder, cause: str) -> str | None:
+        """Returns None if the checkpoint is rebuilt, and otherwise why not; that is empty if there is no point."""
+        name, began = planned.record.name, time.monotonic()
+        if rebuild is None:
+            return ""
+        if name in self._urls:
+            # Spark's maintenance of that run could still delete restored files.
+            return "this driver has already run the query"
+        if reason := rebuild.why_inexact(self._shown(folder)):
+            return reason
+        query_id = SparkPosition.from_json(rebuild.point.position).query_id
+
+        def record(number: int) -> None:
+            rebuilt = replace(self._use(name), location=_hashed(folder.url()), query_id=query_id, rebuilt_as=number)
+            self._store(name, rebuilt)
+
+        try:
+            rebuild.run(record)
+        except InvalidInput as error:
+            return error.message
+        reason, seconds = f"Spark's checkpoint is rebuilt, because {cause}", round(time.monotonic() - began, 3)
+        log.warning(reason, query=name, point_batch=rebuild.point.batch, seconds=seconds)
+        about = {"task": name, "batch": rebuild.point.batch, "way": Strategy.SNAPSHOT.value, "reason": reason}
+        plan = {**about, "offsets": 0, "records": 0, "seconds": seconds}
+        self._reports.put(partial(self._registry.add_recovery, self._row.name, "start", plan))
+        return None
+
+    def _missed(self, planned: PlannedQuery, folder: Folder, message: str, inexact: str) -> InvalidInput:
+        """Record that the query lacks its checkpoint, and return the error that says how to go on."""
+        name, verdict, rewind = planned.record.name, planned.record.verdict, self._rewind_command(planned.record)
+        self._report(name, replace(self._use(name), state=MISSED, location=_hashed(folder.url())))
         no_rewind = planned.record.rewind_obstacle or (verdict and verdict.sink_obstacle) or "it has no restore point"
         ways = (
             f"run {rewind}, which rebuilds it"
@@ -95,8 +161,23 @@ class LostCheckpoints:
             "or put the folder back" if rewind else "put the folder back",
             f"or, to accept a new start, deploy with `--replace --start-fresh {name}`",
         )
-        message = f"the query's checkpoint is gone, and a new start {harm}"
-        raise InvalidInput(message, query=name, location=shown, hint="; ".join(ways))
+        fields = {"not_rebuilt_because": inexact} if inexact else {}
+        return InvalidInput(message, query=name, location=self._shown(folder), **fields, hint="; ".join(ways))
+
+    def keeps(self, query: str) -> bool:
+        """After `check`: whether the script keeps the query's checkpoint for its next run, as far as is known."""
+        return not self._is_disposable[query] and self._use(query) != self._disposable
+
+    def record_start(self, session: SparkSession, planned: PlannedQuery) -> str:
+        """Just before Spark starts a query: store a new id for this start if a rebuild would need one, and return it."""
+        name = planned.record.name
+        has_points = self._settings.snapshot_config() is not None and not planned.record.rewind_obstacle
+        is_watched = has_points and self.keeps(name) and not _has_harmless_sink(planned)
+        start_id = uuid.uuid4().hex if is_watched and not shows_batches(session, planned.writer) else ""
+        if start_id or self._use(name).start_id:
+            self._store(name, replace(self._use(name), start_id=start_id))
+            reach("spark-rebuild.start-recorded")
+        return start_id
 
     def allow(self, warning: StandingWarning) -> None:
         """Store the warning about a new start. That comes before Spark creates the checkpoint, so no kill can lose it."""
@@ -112,8 +193,11 @@ class LostCheckpoints:
             self._report(name, self._disposable)
         elif not _has_harmless_sink(planned):
             before = self._use(name)
-            since = before.since if before.query_id == query_id else time.time()
-            self._report(name, CheckpointUse(IN_USE, _hashed(url), query_id, since))
+            since, rebuilt_as = (
+                (before.since, before.rebuilt_as) if before.query_id == query_id else (time.time(), None)
+            )
+            use = CheckpointUse(IN_USE, _hashed(url), query_id, since, start_id=before.start_id, rebuilt_as=rebuilt_as)
+            self._report(name, use)
             self._urls[name] = url
         self.deletions.started(url)
 
@@ -140,6 +224,14 @@ class LostCheckpoints:
         if use != self._use(query):
             self._uses[query] = use
             self._reports.put(partial(execute, report_checkpoint(self._row.name, query, use), self._settings))
+
+    def _store(self, query: str, use: CheckpointUse) -> None:
+        """Like `_report`, but in this thread, once the queued reports are written. Raises if it fails."""
+        has_caught_up = threading.Event()
+        self._reports.put(has_caught_up.set)
+        has_caught_up.wait()
+        execute(report_checkpoint(self._row.name, query, use), self._settings)
+        self._uses[query] = use
 
     def _shown(self, folder: Folder) -> str:
         return self._secrets.masked(without_secrets(folder.url()))
@@ -187,12 +279,15 @@ class LostCheckpoints:
         return [record for record in records if record.name == query]
 
     def _newest_point(self, record: QueryRecord) -> RestorePoint | None:
+        return None if (newest := self._newest(record)) is None else newest[1]
+
+    def _newest(self, record: QueryRecord) -> tuple[PointHistory, RestorePoint] | None:
         if record.rewind_obstacle:
             return None
 
-        def newest() -> RestorePoint | None:
+        def newest() -> tuple[PointHistory, RestorePoint] | None:
             store = spark_point_store(self._registry.pipeline(self._row.name), record.name, self._settings)
-            return None if store is None else store.newest()
+            return None if store is None or (point := store.newest()) is None else (store, point)
 
         return self._read("the restore points", record.name, newest)
 

@@ -231,6 +231,8 @@ class SparkQuery(LiveQuery):
                     self._report(on_batch)
                     self._observe()
             finally:
+                # Its last restore point may take long, and is no batch that hangs.
+                self._activity = replace(self._activity, step=None)
                 close()
                 self._report(on_batch)
                 self._observe()
@@ -255,15 +257,12 @@ class SparkQuery(LiveQuery):
         """
 
         def stop_between_batches() -> None:
-            reported, was_waiting = self._reported, False
-            while self.isActive and not streams.finished_batches(self._native, after=reported):
-                status = self._native.status
-                is_waiting = not status["isTriggerActive"]
-                # Data counts as available until the next trigger, which may come at once or in minutes.
-                if is_waiting and (was_waiting or not status["isDataAvailable"]):
-                    break
-                was_waiting = is_waiting
+            streams.begin_no_trigger(self._native, self._context)
+            # A trigger that has just begun may not show at the first look.
+            idle_looks = 0
+            while self.isActive and idle_looks < 2 and not self._is_continuous:
                 time.sleep(_POLL_S)
+                idle_looks = 0 if self._native.status["isTriggerActive"] else idle_looks + 1
             streams.stop_query(self._native, self._context)
 
         run_in_background(f"stop-{self.record.name}", stop_between_batches)

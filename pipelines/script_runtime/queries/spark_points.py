@@ -1,7 +1,8 @@
 """Takes the restore points of a query that Spark runs, without pausing it.
 
 A point is of the last batch in the commit log. The sink's mark leaves out any later batch, so it does not matter whether
-Spark is writing one, or has failed in one.
+Spark is writing one, or has failed in one. Spark keeps the state of its last hundred batches, so the copy seldom has to
+start again.
 """
 
 from __future__ import annotations
@@ -9,18 +10,24 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
+from dataclasses import replace
 
 import structlog
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.admin.on_spark.locations import locations_of
 from pipelines.admin.on_spark.points import SparkPosition, checkpoint_point_store
 from pipelines.checkpoint.entries import kafka_offsets
-from pipelines.checkpoint.move_back import OffsetEntry, StatelessCheckpoint
+from pipelines.checkpoint.move_back import MovableCheckpoint, OffsetEntry
+from pipelines.checkpoint.state import IncompleteState
 from pipelines.config.masking import without_secrets
 from pipelines.config.settings import Settings
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan.replay import Cause
+from pipelines.script_runtime.queries.state_points import StatePoints
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
@@ -28,19 +35,35 @@ from pipelines.tables.marks import mark_sink
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
-from statestore.runtime.clock import now_ms
+from statestore.runtime.clock import Deadline, now_ms
 from statestore.snapshots.points import INTERVAL, REPLACEMENT, START, STOP, PointStore, RestorePoint
 
 log = structlog.get_logger()
 _POLL_S = 1.0
 _RETRY_S = 30.0
 _FAILURES_SHOWN = 2
-# How long an outage of the storage may delay the query's start or end.
+_COPY_ATTEMPTS = 3
+# How long a point that does not advance may delay the query's start or end.
 _WAIT_S = 20.0
 
 
+def record_revision_without_points(session: SparkSession, row: PipelineDefinition, location: str) -> None:
+    """For a query that gets no points now. Should it get them again, they must not be taken for an older revision's."""
+    checkpoint = MovableCheckpoint(session, location)
+    if (previous := checkpoint.newest_revision(_deployment(row))) is not None and previous < row.revision:
+        checkpoint.record_revision(_deployment(row), row.revision)
+
+
+def _deployment(row: PipelineDefinition) -> str:
+    return f"{row.deployed_at * 1000:.0f}"
+
+
 class SparkPoints:
-    """The points of one run of a query, whose checkpoint is at `location`. `warning` says why they keep failing."""
+    """The points of one run of a query, whose checkpoint is at `location`. `warning` says why they keep failing.
+
+    is_held: says whether no point may be deleted now.
+    start_id: the id under which the metastore has recorded this run, if it has.
+    """
 
     def __init__(
         self,
@@ -50,8 +73,13 @@ class SparkPoints:
         location: str,
         settings: Settings,
         masked: Callable[[str], str],
+        is_held: Callable[[], bool] = bool,
     ) -> None:
-        self.warning = ""
+        self.warning = self.start_id = ""
+        self._is_held = is_held
+        config = settings.snapshot_config()
+        is_stateful = config is not None and has_state(jvm.analyzed(frame))
+        self._state = StatePoints(frame.sparkSession, location, row.name, config) if config and is_stateful else None
         self._failures = 0
         self._row = row
         self._frame = frame
@@ -59,12 +87,12 @@ class SparkPoints:
         self._location = location
         self._settings = settings
         self._masked = masked
-        self._checkpoint = StatelessCheckpoint(frame.sparkSession, location)
+        self._checkpoint = MovableCheckpoint(frame.sparkSession, location)
         self._admin = Admin(settings.kafka_config())
         self._compaction = CompactionWatch(self._admin)
-        self._deployment = f"{row.deployed_at * 1000:.0f}"
+        self._deployment = _deployment(row)
         self._revision = row.revision
-        self._is_recorded = False
+        self._is_recorded = self._is_started = self._is_closed = False
         self._store: PointStore | None = None
         # The batch and the time of the newest point.
         self._batch = -1
@@ -84,9 +112,10 @@ class SparkPoints:
             return
         previous = self._checkpoint.newest_revision(self._deployment)
         if previous is None:
-            # Earlier releases record neither a revision's start nor its time.
+            # Releases before 0.7.0 record neither a revision's start nor its time, and 0.7.0 records no start with state.
             deployed = self._row.revisions[-1]
-            previous = self._revision if deployed.at is None or deployed.number == 1 else deployed.number - 1
+            may_have_run = deployed.at is None or deployed.number == 1 or self._state is not None
+            previous = self._revision if may_have_run else deployed.number - 1
         if previous < self._revision:
             self._take_soon(REPLACEMENT, previous, last)
         # An earlier version of the script may be running, to finish another query's batch.
@@ -97,13 +126,36 @@ class SparkPoints:
         """Once the query has started: take a point per interval, if `finished_batch` has advanced."""
         # Not sooner for a new checkpoint, which may be inside a table's folder that has to be empty.
         self._record_revision()
+        self._is_started = True
         if self._settings.snapshot_interval_s and self._settings.snapshot_config() is not None:
             run_in_background(f"points-{self._planned.record.name}", lambda: self._take_when_due(finished_batch))
 
     def close(self) -> None:
         """Take the point of the query's end, whether it has stopped, finished or failed."""
         self._ended.set()
-        self._take_soon(STOP, self._revision)
+        if self._state is None or self._settings.snapshot_on_stop:
+            self._take_soon(STOP, self._revision)
+        self._is_closed = True
+
+    @property
+    def final_progress(self) -> int:
+        """While its last point is awaited, a number that changes as that advances; otherwise 0."""
+        return self._progress() if self._ended.is_set() and not self._is_closed else 0
+
+    @property
+    def final_warning(self) -> str:
+        """Once the query has ended: why its state has no point of that end, if it has none."""
+        if self._state is None:
+            return ""
+        is_cut_short = self._is_started and not self._is_closed and self._settings.snapshot_on_stop
+        return (
+            f"query {self._planned.record.name} has no restore point of its end: the stop was cut short"
+            if is_cut_short
+            else self.warning
+        )
+
+    def _progress(self) -> int:
+        return 0 if self._state is None else self._state.progress
 
     def _record_revision(self) -> None:
         if not self._is_recorded:
@@ -128,14 +180,25 @@ class SparkPoints:
         if self._settings.snapshot_config() is None:
             return
         taking = run_in_background(f"point-{self._planned.record.name}", lambda: self._try_take(reason, revision, last))
-        if wait([taking], _WAIT_S).not_done:
-            self._log.warning("the restore point is not stored yet; continuing without it", reason=reason)
+        deadline, progress = Deadline(_WAIT_S), self._progress()
+        while wait([taking], _POLL_S).not_done:
+            if progress != (progress := self._progress()):
+                deadline.restart()
+            elif deadline.has_passed:
+                self._log.warning("the restore point is not stored yet; continuing without it", reason=reason)
+                if reason == STOP:
+                    self._warn(f"it made no progress for {_WAIT_S:.0f} s")
+                return
+
+    def _warn(self, cause: str) -> None:
+        self.warning = f"query {self._planned.record.name} gets no new restore points: {cause}"
 
     def _try_take(self, reason: str, revision: int, last: OffsetEntry | None = None) -> bool:
         try:
             with self._lock:
                 if (last := last or self._checkpoint.committed()) is not None:
                     self._take(reason, revision, last)
+                    self._thin()
                 else:
                     self._read_compaction(self._planned.record.topics)
         except Exception as error:
@@ -144,7 +207,7 @@ class SparkPoints:
             self._log.warning("could not take a restore point", reason=reason, error=cause)
             self._failures += 1
             if self._failures >= _FAILURES_SHOWN or reason == STOP:
-                self.warning = f"query {self._planned.record.name} gets no new restore points: {cause}"
+                self._warn(cause)
             return False
         self._failures, self.warning = 0, ""
         return True
@@ -157,17 +220,57 @@ class SparkPoints:
         self._compaction.store(self._open_store(query_id))
         # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
         started_ms, self._first_start_ms = self._first_start_ms, None
-        if started_ms is not None and (start := self._checkpoint.before_first_batch()) is not None:
+        if started_ms is not None and self._has_start() and (start := self._checkpoint.before_first_batch()):
             self._put(query_id, start, START, revision=0, at_ms=started_ms)
         # Right after a rewind, the query is at the point that it went back to.
         if last.batch > self._batch and last.rewound_to is None:
-            self._put(query_id, last, reason, revision=revision, at_ms=at_ms)
-            self._batch, self._at_ms = last.batch, at_ms
+            last, self._at_ms = self._put(query_id, last, reason, revision=revision, at_ms=at_ms)
+            self._batch = last.batch
+        is_at_point = last.batch == self._batch or last.rewound_to is not None
+        if reason == STOP and self.start_id and is_at_point and not self._checkpoint.has_unfinished_batch():
+            reach("spark-rebuild.before-stop-record")
+            batch = last.batch if last.rewound_to is None else last.rewound_to
+            self._open_store(query_id).record_stop(batch, self.start_id)
+
+    def _has_start(self) -> bool:
+        """Whether the query can go back to before its first batch. Spark applies an initial state only in batch 0."""
+        verdict = self._planned.record.verdict
+        return self._state is None or (verdict is not None and Cause.INITIAL_STATE not in verdict.causes)
+
+    def _thin(self) -> None:
+        if self._state is not None and self._store is not None and self._state.needs_thinning and not self._is_held():
+            self._state.thin(self._store)
 
     def _read_compaction(self, topics: Iterable[str]) -> None:
         self._compaction.read(self._admin.describe(list(topics)), started_ms=self._first_start_ms)
 
-    def _put(self, query_id: str, last: OffsetEntry, reason: str, *, revision: int, at_ms: int) -> None:
+    def _put(
+        self, query_id: str, last: OffsetEntry, reason: str, *, revision: int, at_ms: int
+    ) -> tuple[OffsetEntry, int]:
+        """Store a point, and return its batch and its time. Those are later if Spark has deleted that batch's state."""
+        store = self._open_store(query_id)
+        if self._state is None:
+            self._store_point(store, self._point(query_id, last, reason, revision, at_ms))
+            return last, at_ms
+        with self._state.copier(store) as copier:
+            attempts = _COPY_ATTEMPTS if reason == INTERVAL else 1
+            while True:
+                # The sink's mark comes first, because finding it takes longer with each later batch.
+                point = self._point(query_id, last, reason, revision, at_ms)
+                try:
+                    state = self._state.copy(copier, store, last, at_ms)
+                    break
+                except IncompleteState:
+                    attempts -= 1
+                    if not attempts or (later := self._checkpoint.committed()) in (None, last):
+                        raise
+                    assert later is not None
+                    last, at_ms = later, now_ms()
+        position = replace(SparkPosition.from_json(point.position), state=state)
+        self._store_point(store, replace(point, position=position.to_json()))
+        return last, at_ms
+
+    def _point(self, query_id: str, last: OffsetEntry, reason: str, revision: int, at_ms: int) -> RestorePoint:
         record, writer, settings = self._planned.record, self._planned.writer, self._settings
         session = self._frame.sparkSession
         sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
@@ -179,10 +282,11 @@ class SparkPoints:
             {name: topic.topic_id for name, topic in topics.items()},
             locations_of(self._frame, writer, self._location).masked(lambda url: self._masked(without_secrets(url))),
         )
+        return RestorePoint(record.name, at_ms, last.batch, revision, reason, position=position.to_json(), sink=sink)
+
+    def _store_point(self, store: PointStore, point: RestorePoint) -> None:
         reach("spark-point.before-put")
-        self._open_store(query_id).put(
-            RestorePoint(record.name, at_ms, last.batch, revision, reason, position=position.to_json(), sink=sink)
-        )
+        store.put(point)
 
     def _open_store(self, query_id: str) -> PointStore:
         if self._store is None:

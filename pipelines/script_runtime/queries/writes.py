@@ -76,9 +76,9 @@ class WriteReports:
             self._put(record.name, differences=list(record.differences))
 
     def report_rewind_obstacle(self, record: QueryRecord) -> None:
-        """Queue a report of why a query cannot be rewound, which an earlier release has not stored."""
+        """Queue a report of why a query cannot be rewound, or that it now can, unless the metastore shows that."""
         known = self._records[record.name]
-        if record.rewind_obstacle and not known.rewind_obstacle:
+        if record.rewind_obstacle != known.rewind_obstacle:
             self._records[record.name] = replace(known, rewind_obstacle=record.rewind_obstacle)
             self._put(record.name, rewind_obstacle=record.rewind_obstacle)
 

@@ -18,7 +18,7 @@ from pipelines.plan.refs import SinkKind, SinkRef, TableRef
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
-from pipelines.scripts.compiler.catalyst.sources import stream_sources
+from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.replay_differences import replay_causes
@@ -74,7 +74,8 @@ def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str
     causes = replay_causes(frame, writer.output_mode)
     sink = restorable_sink(session, writer)
     obstacle = "" if sink is None else sink.why_not_restorable()
-    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), sink is not None, filter_fingerprint(frame), obstacle)
+    filters, is_stateful = filter_fingerprint(frame), has_state(jvm.analyzed(frame))
+    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), sink is not None, filters, obstacle, is_stateful)
 
 
 def _stored_verdict(

@@ -24,6 +24,7 @@ from pipelines.plan.migration import stage_slots
 from pipelines.plan.refs import CheckpointRef, QueryRefs
 from pipelines.plan.stage import ADDED_STORES, APPENDED, FIRST_TRIGGER, Stage
 from pipelines.scripts.compiler.catalyst import compile_query, kafka_sources, reads_socket
+from pipelines.scripts.compiler.checkpoint_location import own_checkpoint as own_checkpoint
 from pipelines.scripts.compiler.deployed_differences import replacement_differences, running_differences
 from pipelines.scripts.compiler.fresh_start import (
     abandoned_notices,
@@ -517,14 +518,6 @@ def _require_same(name: str, compiled: CompiledQuery | RunsOnSpark, stored: Sequ
 def has_state(compiled: CompiledQuery) -> bool:
     """Whether any operator of the query keeps state."""
     return any(stage.state_schema for stage, _ in compiled.stages)
-
-
-def own_checkpoint(session: SparkSession, writer: Writer) -> str | None:
-    """The checkpoint location that the script gives the query, if Spark would use the same one in every run."""
-    root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
-    by_name = f"{root.rstrip('/')}/{writer.query_name}" if root and writer.query_name else None
-    location = writer.options.get("checkpointlocation") or by_name
-    return location.rstrip("/") + writer.checkpoint_folder if location and writer.checkpoint_folder else location
 
 
 def _past_old_checkpoint(request: QueryRequest, record: QueryRecord) -> QueryRequest:

@@ -9,9 +9,11 @@ from pyspark.sql import DataFrame
 from pipelines.plan.replay import Cause
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.keys import streaming_nodes
-from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
+from pipelines.scripts.compiler.catalyst.sources import has_state, sources_by_watermark, stream_sources
 from pipelines.scripts.compiler.catalyst.volatility import Volatility
+from pipelines.tables.formats import format_named
 
+_POLICY = "spark.sql.streaming.multipleWatermarkPolicy"
 _WITHOUT_TIMERS = ("NoTime", "None", "NoTimeout")
 
 
@@ -26,7 +28,20 @@ def replay_causes(frame: DataFrame, output_mode: str) -> tuple[Cause, ...]:
     drops_late_rows = output_mode != "complete" and jvm.contains(plan, "EVENT_TIME_WATERMARK") and has_state(plan)
     if drops_late_rows and any("maxoffsetspertrigger" in options for _, options in stream_sources(frame)):
         causes.append(Cause.RATE_LIMIT)
+    if drops_late_rows and _shares_watermark_with_table(frame):
+        causes.append(Cause.UNEVEN_SOURCES)
     return tuple(dict.fromkeys(causes))
+
+
+def _shares_watermark_with_table(frame: DataFrame) -> bool:
+    """Whether a table and another source advance one watermark. A batch has at most so many files of each table."""
+    groups = sources_by_watermark(frame)
+    if (frame.sparkSession.conf.get(_POLICY, None) or "").lower() == "max":
+        groups = [[source for group in groups for source in group]]
+    return any(
+        any(source != group[0] for source in group) and any(format_named(name).has_versions for name, _ in group)
+        for group in groups
+    )
 
 
 def _of_operator(node: jvm.Plan, output_mode: str) -> Iterator[Cause]:

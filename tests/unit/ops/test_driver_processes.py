@@ -18,3 +18,23 @@ def test_a_driver_that_has_exited_is_not_waited_for_until_its_parent_collects_it
         # Longer than a test may take.
         end_process(child.pid, timeout_s=3_600)
         assert child.status() == psutil.STATUS_ZOMBIE
+
+
+def test_a_stop_waits_while_the_last_points_advance():
+    # It exits by itself once it gets a line, and with another status at the second SIGTERM.
+    code = (
+        "import signal, sys; signal.signal(15, lambda *_: signal.signal(15, signal.SIG_DFL)); "
+        "print(flush=True); sys.stdin.readline(); print('finished', flush=True)"
+    )
+    for reports, output in (([1, 2, 3], b"finished\n"), ([1, 1, 2], b"")):
+        with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+            child.stdout.readline()
+
+            def progress(child=child, reports=reports):
+                if len(reports) == 1:
+                    child.stdin.close()
+                    child.wait()
+                return reports.pop(0)
+
+            end_process(child.pid, timeout_s=0.4, progress=progress)
+            assert output == child.stdout.read()

@@ -234,6 +234,20 @@ def test_a_script_that_has_finished_after_a_failed_write_keeps_the_warning(world
     assert (Health.WARNING, False) == (verdict.health, running_check(verdict)["passed"])
 
 
+@pytest.mark.parametrize(("state", "health"), [("finished", Health.WARNING), ("stopped", Health.STOPPED)])
+def test_a_restore_point_that_an_end_has_missed_is_shown(world, living_driver, state, health):
+    world.deploy("shop")
+    error = "query hourly gets no new restore points: the disk is full"
+    world.driver_row("shop", living_driver, state=state, error=error, progress={"trouble": "no-points"})
+    living_driver.kill()
+    living_driver.wait()
+    world.log.desire("shop", "stopped")
+    verdict = verdict_of(world)
+    assert health == verdict.health
+    text = " ".join(report_text(verdict).split())
+    assert "gets no new restore points" in text and "write" not in text
+
+
 @pytest.mark.parametrize(("trouble", "delivers"), [("failed-write", True), ("retrying", False)])
 def test_a_replacement_knows_that_a_caught_error_holds_no_rows_back(world, living_driver, trouble, delivers):
     world.deploy("shop")

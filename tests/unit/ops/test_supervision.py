@@ -101,3 +101,10 @@ def test_an_alert_obeys_the_backoff_and_the_limit(count, ago_s, action):
 @pytest.mark.parametrize("facts", [{"cuts": 1}, {"timeout_s": 0}])
 def test_an_alert_does_not_cut_off_a_batch_within_its_allowance(facts):
     assert "wait" == decide(running({"silent_s": 400, **facts}), Observer(alert_at=NOW)).action
+
+
+@pytest.mark.parametrize(("heartbeat_age_s", "action"), [(2, "wait"), (600, "stop")])
+def test_a_stop_is_not_repeated_while_the_driver_copies_sparks_state(heartbeat_age_s, action):
+    seen = situation("stopping", desired="stopped", alive=True)
+    seen.driver.progress, seen.driver.heartbeat_at = {"final_points": 1}, NOW - heartbeat_age_s
+    assert action == decide(seen, Observer(seen_s=10 * STOP_GRACE_S)).action

@@ -6,6 +6,7 @@ from pyspark.sql import DataFrame
 
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.kafka import kafka_options
+from pipelines.scripts.compiler.catalyst.keys import streaming_nodes
 from pipelines.scripts.compiler.catalyst.static_sides import with_ctes_inlined
 
 # The beginnings of the names of logical plan nodes that have a state store when all their inputs are streams.
@@ -14,9 +15,21 @@ _STATEFUL = ("Aggregate", "Deduplicate", "Distinct", "Join", "GlobalLimit", "Fla
 
 def stream_sources(frame: DataFrame) -> list[tuple[str, dict[str, str]]]:
     """Each streaming source's format and options, with names in lower case. A table's location is its `path`."""
+    return _sources_below(_inlined(frame))
+
+
+def sources_by_watermark(frame: DataFrame) -> list[list[tuple[str, dict[str, str]]]]:
+    """For each `withWatermark`, the `stream_sources` whose rows advance it."""
+    return [_sources_below(node) for node in streaming_nodes(_inlined(frame)) if jvm.kind(node) == "EventTimeWatermark"]
+
+
+def _inlined(frame: DataFrame) -> jvm.Plan:
     plan = jvm.analyzed(frame)
-    leaves = jvm.items((with_ctes_inlined(plan) if jvm.contains(plan, "CTE") else plan).collectLeaves())
-    return [_source(leaf) for leaf in leaves if leaf.isStreaming()]
+    return with_ctes_inlined(plan) if jvm.contains(plan, "CTE") else plan
+
+
+def _sources_below(plan: jvm.Plan) -> list[tuple[str, dict[str, str]]]:
+    return [_source(leaf) for leaf in jvm.items(plan.collectLeaves()) if leaf.isStreaming()]
 
 
 def _source(leaf: jvm.Plan) -> tuple[str, dict[str, str]]:

@@ -5,11 +5,15 @@ import shlex
 import shutil
 from contextlib import closing
 
+import psutil
+import pyarrow as pa
 import pytest
+from deltalake import write_deltalake
 
 from tests.support.agent import AgentWorld
 from tests.support.delivery.delta_reader import read_delta
 from tests.support.scripts import ScriptWorld
+from tests.support.waiting import await_
 
 pytestmark = pytest.mark.full
 
@@ -56,7 +60,7 @@ def flat(text):
     return " ".join(text.split())
 
 
-def test_an_agents_restart_fails_until_a_rewind_and_a_persons_restart_warns(settings, unique, tmp_path):
+def test_an_agent_rebuilds_after_a_stop_and_not_after_a_kill_and_a_persons_restart_warns(settings, unique, tmp_path):
     shared = {"variables_key": "k" * 64, "snapshot_url": f"file://{tmp_path}/snapshots"}
     with closing(AgentWorld(settings.model_copy(update=shared), tmp_path)) as agent:
         world = ScriptWorld(agent.settings, unique, tmp_path / "project")
@@ -83,7 +87,16 @@ def test_an_agents_restart_fails_until_a_rewind_and_a_persons_restart_warns(sett
             shutil.rmtree(tmp_path / folder)
         send(10)
         agent.start("--stop-drivers")
-        agent.await_("the failure", lambda: (world.registry.driver(unique).failure or {}).get("error"))
+        assert list(range(20)) == arrived(20)
+
+        world.command("stop", unique)
+        world.command("start", unique)
+        driver = psutil.Process(world.registry.driver(unique).pid)
+        driver.suspend()
+        shutil.rmtree(tmp_path / "checkpoint")
+        driver.kill()
+        send(20)
+        agent.await_("the failure", lambda: "is gone" in world.registry.driver(unique).error)
         shown = flat(world.command("status", unique).stdout)
         print(shown)
         assert "failing" == world.status()["verdict"]["health"]
@@ -93,11 +106,11 @@ def test_an_agents_restart_fails_until_a_rewind_and_a_persons_restart_warns(sett
 
         (command,) = set(re.findall(r"`rollforward (rewind [^`]+)`", shown))
         print(world.command(*shlex.split(command), "--allow-repeats", "--yes").stdout)
-        assert list(range(20)) == arrived(20)
+        assert list(range(30)) == arrived(30)
 
         world.command("stop", unique)
         shutil.rmtree(tmp_path / "checkpoint")
-        send(20)
+        send(30)
         world.command("start", unique)
         shown = flat(world.command("status", unique).stdout)
         print(shown)
@@ -108,17 +121,19 @@ def test_an_agents_restart_fails_until_a_rewind_and_a_persons_restart_warns(sett
         world.close()
 
 
-def test_recover_does_not_start_a_finished_job_without_its_state(settings, unique, tmp_path):
+def test_recover_gives_a_finished_job_its_state_back(settings, unique, tmp_path):
     with closing(ScriptWorld(settings, unique, tmp_path / "project")) as world:
         world.write("job.py", DEDUPLICATION)
         world.deploy("--", str(tmp_path))
         world.run_until_end()
         shutil.rmtree(tmp_path / "checkpoint")
 
-        shown = flat(world.command("recover", unique, code=1).stderr)
-        print(shown)
+        write_deltalake(tmp_path / "input", pa.table({"id": [3, 4]}), mode="append")
 
-        assert "begins without the query's state, and writes rows again" in shown
-        assert "--start-fresh ids" in shown
-        assert [0, 1, 2, 3] == sorted(read_delta(tmp_path / "output")["id"].to_pylist())
-        assert not (tmp_path / "checkpoint").exists()
+        shown = world.command("recover", unique).stdout
+        print(shown)
+        await_("the script's end", lambda: world.registry.driver(unique).state == "finished", 300)
+
+        assert "checkpoint is rebuilt" in flat(shown)
+        assert [0, 1, 2, 3, 4] == sorted(read_delta(tmp_path / "output")["id"].to_pylist())
+        print(world.command("snapshots", "list", unique).stdout)

@@ -211,11 +211,10 @@ def test_a_point_is_refused_if_its_kafka_input_is_gone_or_its_checkpoint_is_anot
     refused(job, point, "no longer reads a source")
 
 
-def test_other_sources_and_state_are_rejected_by_name(job_of, tmp_path):
+def test_other_sources_are_rejected_by_name(job_of, tmp_path):
     job = job_of("noop")
     streams = job.session.readStream
     elsewhere = job.settings.model_copy(update={"bootstrap_servers": ""})
-    assert "state" in rewind_obstacle(job.source().distinct(), Writer("noop"), job.settings)
     assert "another Kafka cluster" in rewind_obstacle(job.source(), Writer("noop"), elsewhere)
     assert "" == rewind_obstacle(job.source().join(job.session.range(1), "id"), Writer("noop"), job.settings)
 
