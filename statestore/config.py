@@ -207,7 +207,7 @@ class SnapshotConfig:
     recovery_time_s: snapshots are also taken to keep the recovery from a lost disk within this time. 0 disables that,
     and so does disabling both `interval_s` and `changelog_records`.
     stored_bytes_max: a pipeline's oldest snapshots are deleted, despite `retention_s`, to fit this size. 0 is no limit.
-    spark_state_copies: the snapshots of a query on Spark take at most this many times its state; 0 turns them off.
+    spark_state_copies: the snapshots of a query on Spark take at most this many times the largest; 0 turns them off.
     """
 
     objects: ObjectsConfig

@@ -36,6 +36,7 @@ _IN_STORE = {"_metadata", "SSTs", "logs"}
 _MAY_BE_GLOBAL = {"stateStoreSave", "globalLimit"}
 # A checksum file is optional, and is not copied.
 _VERSIONED = re.compile(r"(?P<version>\d+)\.(?P<kind>snapshot|zip|delta|changelog)(?P<checksum>\.crc)?")
+_SNAPSHOTS = ("snapshot", "zip")
 _WITH_ID = re.compile(r"\d+_[0-9a-f-]{36}\..+")
 _METADATA_V2 = re.compile(r"state/\d+/_metadata/v2/\d+")
 
@@ -58,8 +59,8 @@ class Store:
     def chains(self, version: int) -> Iterator[tuple[int, list[str]]]:
         """Each way to load a version, shortest first: the version of a snapshot, or 0 for none, and the files."""
         found = [match for match in map(_VERSIONED.fullmatch, self.names) if match and not match["checksum"]]
-        snapshots = {int(each["version"]): each[0] for each in found if each["kind"] in ("snapshot", "zip")}
-        changes = {int(each["version"]): each[0] for each in found if each["kind"] in ("delta", "changelog")}
+        snapshots = {int(each["version"]): each[0] for each in found if each["kind"] in _SNAPSHOTS}
+        changes = {int(each["version"]): each[0] for each in found if each["kind"] not in _SNAPSHOTS}
         files: list[str] = []
         for base in range(version, 0, -1):
             if base in snapshots:

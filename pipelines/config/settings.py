@@ -503,8 +503,8 @@ class Settings(BaseSettings):
     )
     snapshot_spark_state_copies: _Count = Field(
         10,
-        description="The restore points of a query with state on Spark are thinned to fit this many times its largest "
-        "state, which counts as at least 100 MB. With 0, such a query gets no restore points.",
+        description="The restore points of a query with state on Spark are thinned to fit this many times the largest of "
+        "them, which counts as at least 100 MB. With 0, such a query gets no restore points.",
     )
     snapshot_minimum_age_s: Annotated[float, Field(gt=0)] = Field(
         86_400.0,

@@ -17,6 +17,8 @@ from statestore.errors import Fenced
 from statestore.failpoints import reach
 
 _POLL_S, _HOLD_POLL_S = 0.5, 0.01
+# The run ids of the queries between `begin_no_trigger` and `stop_query`.
+_finishing: set[str] = set()
 
 
 def stop_query(query: StreamingQuery, context: SparkContext) -> None:
@@ -25,7 +27,8 @@ def stop_query(query: StreamingQuery, context: SparkContext) -> None:
     Spark cancels the group twice in any case, and logs a warning each time that it is empty.
     """
     execution = query._jsq.streamingQuery()
-    begin_no_trigger(query, context)
+    _terminate(query, context)
+    _finishing.discard(query.runId)
     if execution.queryExecutionThread().isAlive():
         _cancel_jobs(query.runId, context)
         execution.interruptAndAwaitExecutionThreadTermination()
@@ -34,12 +37,30 @@ def stop_query(query: StreamingQuery, context: SparkContext) -> None:
 
 
 def begin_no_trigger(query: StreamingQuery, context: SparkContext) -> None:
-    """Let a query finish the trigger that it is in, and then end. One that waits for its next trigger ends only then."""
+    """Let a query finish the trigger that it is in, and then end. One that waits for its next trigger ends only then.
+
+    Call `stop_query` afterwards.
+    """
+    _finishing.add(query.runId)
+    _terminate(query, context)
+
+
+def may_commit(java_query: Any) -> bool:
+    """Whether the JVM's query is active, or is finishing its last trigger without an interrupt."""
+    return bool(java_query.isActive()) or java_query.runId().toString() in _finishing
+
+
+def _terminate(query: StreamingQuery, context: SparkContext) -> None:
     java = context._jvm
     assert java is not None
     query._jsq.streamingQuery().state().set(
         getattr(getattr(java, "org.apache.spark.sql.execution.streaming.runtime.TERMINATED$"), "MODULE$")
     )
+
+
+def has_thread(query: StreamingQuery) -> bool:
+    """Whether the query's thread is alive. After `begin_no_trigger`, Spark calls the query terminated before that."""
+    return bool(query._jsq.streamingQuery().queryExecutionThread().isAlive())
 
 
 def _cancel_jobs(group: str, context: SparkContext) -> None:

@@ -4,8 +4,8 @@
     python -m tests.benchmarks.spark_state --provider default --keys 100000
 
 The job keeps a kilobyte of hexadecimal digits for each key. Once all keys have theirs, it works on a backlog in a Delta
-table, and each batch replaces the values of 10,000 random keys. It runs with a point per minute, and then as long without
-points. The result is a line of JSON.
+table, and each batch replaces the values of 10,000 random keys. It runs with a point per minute, and then for three minutes
+without points. The result is a line of JSON.
 """
 
 import argparse
@@ -24,7 +24,8 @@ from tests.support.sinks import DELTA, DELTA_OPTIONS
 from tests.support.spark_state import PROVIDERS
 from tests.support.waiting import await_
 
-ROWS_PER_BATCH, BACKLOG_FILES, INTERVAL_S = 10_000, 1_000, 60
+ROWS_PER_BATCH, BACKLOG_FILES, INTERVAL_S = 10_000, 2_000, 60
+WITHOUT_POINTS_S = 180
 JOB = """
 from pyspark.sql import SparkSession, functions as F
 spark = SparkSession.builder.config(map={options}).getOrCreate()
@@ -82,7 +83,8 @@ def main():
         append(table, list(range(1000, 1000 + BACKLOG_FILES)), [None] * BACKLOG_FILES, ROWS_PER_BATCH)
         seconds = given.points * INTERVAL_S
         with_points = rows_per_s(settings, registry, seconds, snapshot_interval_s=INTERVAL_S)
-        without = rows_per_s(settings, registry, seconds, snapshot_interval_s=0)
+        without = rows_per_s(settings, registry, WITHOUT_POINTS_S, snapshot_interval_s=0)
+        assert max(each.batch for each in registry.newest_batches(NAME)) < BACKLOG_FILES, "the backlog has run out"
         lines = driver_log(settings, NAME).read_text().splitlines()
         copies = [json.loads(line) for line in lines if "copied Spark's state" in line]
     fields = ("seconds", "bytes", "uploaded_bytes", "uploaded_objects", "files")

@@ -35,7 +35,7 @@ from pipelines.spark.cluster import is_cluster
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.frames import rebound
 from pipelines.spark.java import trigger_interval_s
-from pipelines.spark.streams import active_query
+from pipelines.spark.streams import active_query, may_commit
 from pipelines.tables.arrow.parquet import NeedsSparkWriter
 from pipelines.tables.formats import format_named
 from pipelines.tables.writer import Writer
@@ -128,7 +128,7 @@ class ArrowBatches:
             try:
                 function(batch, batch_id)
             finally:
-                if self._has_workers and self._query.isActive():
+                if self._has_workers and may_commit(self._query):
                     cause = self._masked(worker_error_in("\n".join(hooks.stage_errors(batch))))
                     if cause:
                         raise ArrowWorkerFailed(f"Spark will compute this batch at the query's next start: {cause}")
@@ -155,7 +155,7 @@ class ArrowBatches:
             self.failed("Spark computes the batch", error)
             # A lasting cause would otherwise be reported for every batch.
             self._takes_small_batches = False
-            return plan if self._query.isActive() else None
+            return plan if may_commit(self._query) else None
 
     def _large_source(self, relation: Plan) -> BatchSource | None:
         """The batch's source, or None if Arrow would gain nothing or must not run."""
@@ -279,7 +279,7 @@ class ArrowBatches:
 
     def failed(self, consequence: str, error: Exception) -> None:
         """Report an error after which Spark takes over, unless the query was stopped."""
-        if self._query.isActive():
+        if may_commit(self._query):
             # A worker's traceback ends with its cause.
             cause = str(error).strip().splitlines()[-1] if isinstance(error, PythonException) else cause_of(error)
             self._log.warning(f"could not use Arrow; {consequence}", error=self._masked(cause))

@@ -154,8 +154,10 @@ class LostCheckpoints:
         name, verdict, rewind = planned.record.name, planned.record.verdict, self._rewind_command(planned.record)
         self._report(name, replace(self._use(name), state=MISSED, location=_hashed(folder.url())))
         no_rewind = planned.record.rewind_obstacle or (verdict and verdict.sink_obstacle) or "it has no restore point"
+        # A driver ends at the first checkpoint that it cannot rebuild.
+        others = ", and add a --query for each other query that has lost its own" * (len(self._records) > 1)
         ways = (
-            f"run {rewind}, which rebuilds it"
+            f"run {rewind}, which rebuilds it{others}"
             if rewind
             else f"`rewind --query` cannot rebuild it, because {no_rewind}",
             "or put the folder back" if rewind else "put the folder back",

@@ -195,6 +195,7 @@ class SparkQuery(LiveQuery):
         streams.share_query(native, self)
         self._context, self._reported = context, -1
         self._is_continuous = is_continuous
+        self._is_stopping = False
         self._initial = initial
         self.execution = streams.Execution(native)
         self._activity = Activity(record.name, native.runId, interval_s)
@@ -227,7 +228,7 @@ class SparkQuery(LiveQuery):
     def _follow(self, on_batch: Callable[[BatchDone], None], close: Callable[[], object]) -> None:
         try:
             try:
-                while not self._native.awaitTermination(_REPORT_S):  # type: ignore[arg-type]
+                while not self._has_ended_within(_REPORT_S):
                     self._report(on_batch)
                     self._observe()
             finally:
@@ -243,6 +244,15 @@ class SparkQuery(LiveQuery):
         else:
             self._mark_terminated(None, "")
 
+    def _has_ended_within(self, timeout_s: float) -> bool:
+        """Raises the query's error."""
+        if not self._native.awaitTermination(timeout_s):  # type: ignore[arg-type]
+            return False
+        if not self._is_stopping:
+            return True
+        # Its last batch may still be running, or may have failed just now.
+        return not streams.has_thread(self._native) and bool(self._native.awaitTermination(timeout_s))  # type: ignore[arg-type]
+
     def _report(self, on_batch: Callable[[BatchDone], None]) -> None:
         for progress in streams.finished_batches(self._native, after=self._reported):
             self._reported = progress["batchId"]
@@ -257,6 +267,7 @@ class SparkQuery(LiveQuery):
         """
 
         def stop_between_batches() -> None:
+            self._is_stopping = True
             streams.begin_no_trigger(self._native, self._context)
             # A trigger that has just begun may not show at the first look.
             idle_looks = 0

@@ -25,6 +25,7 @@ from pipelines.spark_compat import LINE
 from statestore.kafka.admin import Admin
 from tests.support.delivery.lake import data_files
 from tests.support.script_driver import ScriptPipeline
+from tests.support.waiting import await_
 
 ORDER = "n long, shop string, amount decimal(9, 2), at timestamp, tags array<string>, to struct<zip: string>"
 # Arrow leaves these to Spark.
@@ -390,6 +391,24 @@ def test_a_function_that_ignores_errors_loses_no_batch_to_our_workers(job, monke
         run()
     run()
     assert [0, 1, 2, 3] == sorted(seen)
+
+
+def test_that_also_holds_in_the_last_batch_before_a_stop(job, monkeypatch):
+    def save(batch, _batch_id):
+        await_("the stop", lambda: started and not started[0]._jsq.isActive(), 60)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(batch.collect)
+
+    started, checkpoint = [], job.folder / "checkpoint"
+    break_reader(monkeypatch, worker_fault("error"))
+    job.send_orders(4)
+    with job.driver():
+        started.append(parsed(job.records()).writeStream.foreachBatch(save).start(checkpointLocation=str(checkpoint)))
+        await_("the batch", (checkpoint / "offsets" / "0").exists, 60)
+        started[0].request_stop()
+        with pytest.raises(StreamingQueryException, match="Spark will compute this batch"):
+            started[0].awaitTermination()
+    assert not (checkpoint / "commits" / "0").exists()
 
 
 def test_a_function_may_catch_its_own_errors(job):

@@ -53,12 +53,13 @@ class Written(list):
     """A `foreachBatch` function that keeps its rows, and their batch ids in `ids`."""
 
     def __init__(self):
-        self.ids, self.fails = [], False
+        self.ids, self.fails, self.takes_s = [], False, 0
 
     def function(self):
         def write(frame, batch_id):
             self.extend(map(tuple, frame.collect()))
             self.ids.append(batch_id)
+            time.sleep(self.takes_s)
             assert not self.fails
 
         return write
@@ -260,21 +261,22 @@ def test_a_stop_waits_only_while_its_point_advances(job_of, monkeypatch):
         is_over.set()
 
 
-@full
 def test_a_busy_query_stops_without_an_unfinished_batch(job_of):
     written = Written()
+    # Longer than the driver waits for the query's end at a time.
+    written.takes_s = 1.5
     job = job_of(deduplication, sink=written.function())
     job.options = {"maxFilesPerTrigger": 1}
-    for number in range(30):
+    for number in range(8):
         job.append(10 * number)
-    for _ in range(3):
+    for _ in range(2):
         seen = len(written.ids)
         with job.running() as query:
             await_("a batch", lambda seen=seen: len(written.ids) > seen)
             query.request_stop()
             query.awaitTermination()
         shutil.rmtree(job.checkpoint)
-    job.options = {}
+    job.options, written.takes_s = {}, 0
     job.run()
     assert job.right_rows() == sorted(written)
 
