@@ -6,13 +6,24 @@ import pytest
 
 from ops.actions.snapshots import repositories
 from ops.dagster.dead_letters import OTHER, REASONS_MAX, observe_dead_letters
+from ops.dagster.deployed import deployed
 from ops.dagster.reported import latest
-from ops.dagster.snapshots import observe_snapshots
+from ops.dagster.snapshots import observe_snapshots, snapshot_assets
 from ops.machine.environment import settings_now
+from pipelines.admin.on_spark.points import checkpoint_point_store
+from pipelines.checkpoint.state_copy import StateIndex, publish
 from pipelines.config import names
+from pipelines.metastore.command import put
+from pipelines.metastore.pipeline_body import empty_body
+from pipelines.metastore.validate import PIPELINE
+from pipelines.plan.replay import ReplayVerdict
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.snapshots.manifest import HistoryEntry, Manifest, SnapshotFile
+from statestore.snapshots.packs import Packed
+from statestore.snapshots.points import RestorePoint
+from statestore.snapshots.spark_state import state_repository
 from tests.support.ops.dagster_world import instance, report, world
 
 __all__ = ["instance", "world"]
@@ -52,6 +63,26 @@ def test_a_new_snapshot_is_reported_once_with_batch_offsets_size_and_location(wo
     assert (first["batch"], first["source offsets"], first["changelog offsets"]) == (3, "0=300", "cities=30")
     manifest = snapshots.values["location"] + first["manifest"]
     assert manifest in [path.as_uri() for path in world.home.rglob("*.json")]
+
+
+def test_a_copy_of_sparks_state_is_reported_like_a_task(world, instance):
+    verdict = ReplayVerdict(has_state=True).to_json()
+    record = QueryRecord(
+        "ids", SPARK, "it reads a table", "a checkpoint", "delta /out", "exactly-once", "", replay=verdict
+    )
+    script = Script("job.py", "0" * 64, queries=(record,)).to_json()
+    world.log.change(put(PIPELINE, "lake", {**empty_body(deployed_at=1.0), "script": script}))
+    world.log.desire("lake", "stopped")
+    world.add_batches("lake", 4, query="ids")
+    row, settings = world.registry.pipeline("lake"), settings_now()
+    store = checkpoint_point_store(row, record, "first", settings)
+    publish(state_repository(store), StateIndex(2, 1_000, [], [], {}, {}, Packed()), "lake", "ids")
+    store.put(RestorePoint("ids", 1_000, 2, 1, "interval"))
+    assert 1 == len(snapshot_assets([deployed(row)], settings))
+    assert 1 == len(report(observe_snapshots, instance))
+    assert [] == report(observe_snapshots, instance)
+    (task,) = shown(instance, "lake", "snapshots").rows("snapshots by task")
+    assert ("ids", 2) == (task["task"], task["batch"])
 
 
 @pytest.fixture
