@@ -15,7 +15,7 @@ from pipelines.admin.on_spark.history import PointHistory
 from pipelines.admin.on_spark.points import SparkPosition
 from pipelines.admin.on_spark.state import opened_state
 from pipelines.checkpoint import state
-from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.files import CheckpointFiles, last_planned
 from pipelines.checkpoint.move_back import MovableCheckpoint
 from pipelines.checkpoint.state_folder import StateFolder, state_folder, work_folder
 from pipelines.config.masking import without_secrets
@@ -103,7 +103,7 @@ class Rebuild:
 
     def _has_later_batch(self) -> bool:
         """Whether what is left of the log shows one. Another job than a driver may have used the checkpoint."""
-        last = max(CheckpointFiles(self.session, self.location).planned_batches(), default=-1)
+        last = last_planned(self.session, self.location)
         return last > max(self.point.batch, self.points.last_batch()) and not (
             self._checkpoint.is_readable() and self._checkpoint.planned().rewound_to == self.point.batch
         )

@@ -73,7 +73,7 @@ class SparkPoints:
         location: str,
         settings: Settings,
         masked: Callable[[str], str],
-        is_held: Callable[[], bool] = bool,
+        is_held: Callable[[], bool],
     ) -> None:
         self.warning = self.start_id = ""
         self._is_held = is_held
