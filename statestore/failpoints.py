@@ -219,6 +219,8 @@ PIPELINE_REWIND_POINTS = (
     "rewind.query-restored",
     "rewind.ended",
 )
+# With declared tables: in a driver after a call of the function, and in a rewind after each table.
+FUNCTION_TABLE_POINTS = ("function.before-marks", "rewind.table-restored")
 # For a query on Spark: in its driver, and in the order of its rewind. The rename is that of each file of the checkpoint.
 SPARK_POINT_POINTS = ("spark-point.before-put",)
 # With state: while a point copies it, and while a rewind or a start writes it.
@@ -367,6 +369,7 @@ ALL_POINTS = (
     *LOST_CHECKPOINT_POINTS,
     *SPARK_REWIND_POINTS,
     *PIPELINE_REWIND_POINTS,
+    *FUNCTION_TABLE_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
     *CHECKPOINT_POINTS,

@@ -148,6 +148,10 @@ OBJECTS: dict[str, Fields] = {
         ),
         "repeated_writes": ("number", "Writes that a retried batch has repeated, and so may have duplicated."),
         "difference": ("string", "A warning if its results can [differ from Spark's](spark-differences.md)."),
+        "undo_advice": (
+            "string",
+            "What to [declare](rewind.md#a-functions-tables) so that a rewind can undo its function.",
+        ),
     },
     "pipelines[].progress[]": {
         "query": ("string", "The query's name."),

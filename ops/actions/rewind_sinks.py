@@ -50,17 +50,24 @@ def check_sink(
     if mark is None:
         return unrestored
     # Imported late, because it loads Spark.
-    from pipelines.admin.rewind_sink import check_marked, has_changed_since
+    from pipelines.admin.rewind_sink import check_marked
 
     if (checked := script.call(query, check_marked, mark)) is None:
         changed = f"the sink has changed: at the point the query appended to {mark['url']}, which is left as it is"
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
     location, text, warnings = checked
+    require_unread(script, registry, query, location, mark)
+    return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS, *warnings))
+
+
+def require_unread(script: ScriptProcess, registry: Registry, query: str, location: str, mark: Mark) -> None:
+    """Raise `InvalidInput` if a query streams from a sink from which rows have to be removed."""
+    from pipelines.admin.rewind_sink import has_changed_since
+
     # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
     has_readers = bool(stream_readers(definitions_with(registry, script.row), location))
     if has_readers and script.call(query, has_changed_since, mark):
         require_no_stream(registry, script.row, query, location)
-    return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS, *warnings))
 
 
 def plain_sink_plan(

@@ -67,6 +67,7 @@ def compare(
         typer.Option(
             *("--pipeline", "-p", "--time-column", "--backfill-cron", "--backfill-lookback", "--backfill-timezone"),
             *("--backfill-query", "--backfill-allow-differences", "--idempotent", "--backfill-into", "--start-fresh"),
+            *("--writes", "--reads"),
             hidden=True,
             help="Ignored.",
         ),

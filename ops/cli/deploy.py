@@ -78,6 +78,8 @@ def deploy(
     keep_undelivered: deploy_changes.KeepUndelivered = False,
     start_fresh: deploy_changes.StartFresh = None,
     dry_run: deploy_changes.DryRun = False,
+    writes: deploy_script.Writes = None,
+    reads: deploy_script.Reads = None,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.actions.backfill import plans_of
@@ -93,6 +95,7 @@ def deploy(
     from pipelines.plan.replacement import QueryChange
     from pipelines.plan.sink import sink_plan
     from pipelines.plan.sql_plan import result_query, sql_plan_of
+    from pipelines.scripts.deployment.declared_tables import with_tables
     from pipelines.sql.planner.pipeline import notices_of
 
     if start_fresh and not (replace or dry_run):
@@ -116,7 +119,7 @@ def deploy(
             keeps_undelivered=keep_undelivered,
             start_fresh=tuple(start_fresh or ()),
         )
-        request = with_declarations(request, idempotent, backfill_into)
+        request = with_tables(with_declarations(request, idempotent, backfill_into), writes, reads)
         deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
@@ -126,8 +129,8 @@ def deploy(
         )
     if start_fresh:
         raise typer.BadParameter("--start-fresh needs a .py file; give a SQL query a new name instead")
-    if idempotent or backfill_into:
-        raise typer.BadParameter("--idempotent and --backfill-into need a .py file")
+    if idempotent or backfill_into or writes or reads:
+        raise typer.BadParameter("--writes, --reads, --idempotent and --backfill-into need a .py file")
     sql = read_text(Path(file))
     settings = settings_of_here()
     with registry_of(settings) as registry:

@@ -85,6 +85,21 @@ Idempotent = Annotated[
         "With the columns of its key, it gets only each key's last row.",
     ),
 ]
+Writes = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="QUERY=TABLE[,TABLE]",
+        help="Declare that the query's foreachBatch function changes only these Delta tables, and is their only writer. "
+        "A rewind then restores them.",
+    ),
+]
+Reads = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="QUERY=TABLE[,TABLE]",
+        help="Declare the other tables that the query's foreachBatch function looks up. They count as static joins.",
+    ),
+]
 BackfillInto = Annotated[
     list[str] | None,
     typer.Option(

@@ -126,6 +126,8 @@ def _notes(pipeline: PipelineDetails) -> Iterator[str]:
         # The verdict names it only if nothing is more urgent.
         if query["difference"] and query["difference"] not in verdict.cause:
             yield query["difference"]
+        if query["undo_advice"]:
+            yield query["undo_advice"]
     for text in (each.describe(name) for each in verdict.warnings):
         if " ".join(text.split()) != verdict.cause:
             yield f"Warning: {text}"

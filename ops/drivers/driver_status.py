@@ -13,6 +13,7 @@ from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
 from pipelines.metastore.progress import QueryProgress, Trouble, hang_of, progress_of, report_of
 from pipelines.metastore.registry import DEAD, FINISHED, RUNNING, STOPPED, BatchRow, DriverRow, Registry
+from pipelines.scripts.deployment.declared_tables import writes_advice
 from pipelines.scripts.deployment.differences import difference_warning
 
 HEARTBEAT_STALE_S = 15.0
@@ -101,6 +102,7 @@ def status(registry: Registry, name: str) -> PipelineStatus:
 def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
     shown = {field: query[field] for field in ("engine", "state", "sink", "guarantee")}
     shown |= zip(("sink", "state"), query.get("in_use") or query.get("locations", ()), strict=False)
+    advice = writes_advice(query["name"], query.get("declared_tables", ()), query.get("seen_targets", ()))
     repeated = sum(count for _, _, count in query.get("repeated_writes", ()))
     return {
         "query": query["name"],
@@ -108,6 +110,7 @@ def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
         "steps": query.get("steps") or None,
         "repeated_writes": repeated,
         "difference": difference_warning(query["name"], query.get("differences")) or None,
+        "undo_advice": advice or None,
     }
 
 

@@ -22,6 +22,7 @@ from pipelines.metastore.source_schemas import completed, pipeline_warnings
 from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
+from pipelines.scripts.deployment.declared_tables import with_tables
 from pipelines.scripts.deployment.definition import Request
 from pipelines.scripts.deployment.file_names import is_uri
 from pipelines.scripts.deployment.launch import with_console_script, with_module, with_script_uri, with_submit_line
@@ -131,6 +132,10 @@ def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
         time_columns=(entry.time_column,) if isinstance(entry.time_column, str) else tuple(entry.time_column),
     )
     request = with_declarations(request, entry.idempotent, list(map("=".join, entry.backfill_into.items())))
+    writes, reads = (
+        [f"{query}={','.join(tables)}" for query, tables in each.items()] for each in (entry.writes, entry.reads)
+    )
+    request = with_tables(request, writes, reads)
     request = with_submit_line(request, entry.spark_submit)
     if is_uri(entry.file):
         return with_script_uri(request, entry.file)

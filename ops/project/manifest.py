@@ -28,6 +28,8 @@ _FOR_SCRIPTS = {
     "time_column",
     "idempotent",
     "backfill_into",
+    "writes",
+    "reads",
     "schedule",
 }
 
@@ -76,6 +78,8 @@ class Entry(_Table):
     time_column: str | list[str] = []
     idempotent: list[str] = []
     backfill_into: dict[str, str] = {}
+    writes: dict[str, list[str]] = {}
+    reads: dict[str, list[str]] = {}
 
     @property
     def is_script(self) -> bool:

@@ -31,6 +31,8 @@ def stored_request(settings: Settings, registry: Registry, row: PipelineDefiniti
         time_columns=tuple(revision.declared.get("time_columns", ())),
         idempotent=tuple(revision.declared.get("idempotent", ())),
         destinations=revision.declared.get("destinations", {}),
+        written_tables={query: tuple(each) for query, each in revision.declared.get("written_tables", {}).items()},
+        read_tables={query: tuple(each) for query, each in revision.declared.get("read_tables", {}).items()},
         stored=bundle,
         reverts_to=revision.number,
     )

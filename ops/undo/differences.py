@@ -63,7 +63,7 @@ def join_notes(verdict: ReplayVerdict) -> list[str]:
 def keeps_rows(row: PipelineDefinition, query: str, sink: SinkPlan) -> bool:
     """Whether the query only appends to a sink that keeps the rows of the first pass, so that a replay can lose none."""
     if row.script is not None:
-        return sink.needs_allow_repeats and _record(row, query).output_mode == "append"
+        return sink.needs_allow_repeats and not sink.removes_rows and _record(row, query).output_mode == "append"
     plan = result_query(deployed_chains(row)[query][-1].stage)
     return plan is not None and plan.stateless and not plan.changelog
 
@@ -73,6 +73,8 @@ def cut_back_tables(settings: Settings, row: PipelineDefinition, query: str, sin
     if row.script is None:
         copies = [] if keeps_rows(row, query, sink) else sql_sinks_of(row, query)
         return [each.location for each in sql_sink_folders(copies, settings)]
+    if sink.tables:
+        return [each.location for each in sink.tables if each.mark is not None]
     record = _record(row, query)
     is_replaced = sink.effect is Effect.RESENT and record.output_mode == "complete"
     return record.outputs if sink.removes_rows or is_replaced else ()

@@ -20,7 +20,7 @@ from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.sql_replay import sql_verdict
 from pipelines.scripts.deployment.definition import Inspection, QueryRecord
-from pipelines.scripts.deployment.lineage import spark_readers, stream_readers, table_writers, topic_readers
+from pipelines.scripts.deployment.lineage import other_writers, spark_readers, stream_readers, topic_readers
 from statestore.kafka.admin import Admin
 
 REPEATS, DIFFERENCES = "--allow-repeats", "--allow-differences"
@@ -98,7 +98,7 @@ def _of_script(
         return Outlook(obstacle=record.rewind_obstacle or "its plan could not be analysed")
     if record.starts_afresh:
         return Outlook(obstacle=KEEPS_NO_CHECKPOINT)
-    if not verdict.can_remove_rows:
+    if not (verdict.can_remove_rows or record.declared_tables):
         stages, unsafe = [each for each in found.stages if each.query == name], found.unsafe_functions.get(name)
         sink = plain_sink_plan(found.script, record, stages, is_safe=not unsafe)
         return _outlook(
@@ -108,9 +108,9 @@ def _of_script(
         return Outlook(obstacle=verdict.sink_obstacle)
     if readers := [each.name for location in record.outputs for each in stream_readers(rows, location)]:
         return Outlook(obstacle=f"its sink is the source of {', '.join(readers)}")
-    writers = (each for location in record.outputs for each in table_writers(rows, location))
-    if others := [each.name for each in writers if (each.pipeline, each.record.name) != (rows[0].name, name)]:
-        return Outlook(obstacle=f"its sink is also written by {', '.join(others)}")
+    for location in record.outputs:
+        if others := other_writers(rows, location, f"{rows[0].name}.{name}"):
+            return Outlook(obstacle=f"its sink is also written by {others}")
     return _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
 
 

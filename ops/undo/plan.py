@@ -118,6 +118,7 @@ class QueryPlan:
             f"Query {self.query} goes back to {timestamp(point.at_ms)} UTC ({place}).",
             *([f"  It reads {counted(self.offsets_again, 'offset')} again."] if self.offsets_again else []),
             *(f"  Sink {each.sink}: {each.text}." for each in (self.sink, *self.sink.copies)),
+            *(f"  Table {each.location}: {each.text}." for each in self.sink.tables),
             *(f"  Note: {note}." for note in (*self.sink.warnings, *self.notes)),
             *(f"  {each.query} can lose rows or get others: {each.reason}." for each in self.differences),
         ]
@@ -157,6 +158,7 @@ class RewindPlan:
     notes: sentences about the code, and about queries that are left as they are.
     removed: for each query whose sink has been restored so far, how to read the rows that were taken out.
     revision: the pipeline's when this was planned. Release 0.7.0 did not store it.
+    restored_tables: like `removed`, by query and location, for each table of a function.
     """
 
     id: str
@@ -167,6 +169,7 @@ class RewindPlan:
     notes: tuple[str, ...] = ()
     removed: Mapping[str, str] = field(default_factory=dict)
     revision: int | None = None
+    restored_tables: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
     @property
     def pending_removals(self) -> list[QueryPlan]:
@@ -243,6 +246,7 @@ class RewindPlan:
             "removed": dict(self.removed),
             "notes": list(self.notes),
             "revision": self.revision,
+            "restored_tables": {query: dict(tables) for query, tables in self.restored_tables.items()},
         }
 
     @classmethod
@@ -256,6 +260,7 @@ class RewindPlan:
             tuple(stored["notes"]),
             stored["removed"],
             stored.get("revision"),
+            stored.get("restored_tables", {}),
         )
 
 

@@ -78,7 +78,7 @@ def plan_rewind(
     plans = []
     for name, entry in points.items():
         on_progress(name, "checking its input, state and sink")
-        plans.append(queries[name].check(queries[name].read(entry), script))
+        plans.append(queries[name].check(queries[name].read(entry), script, wanted))
     notes = [f"It keeps the deployed code, revision {row.revision}."] if revert is None else revert.lines()
     notes += [f"Query {name} is not named, so its state and its rows stay." for name in queries if name not in wanted]
     notes += [f"Query {name} has not run yet, so it is not rewound." for name in wanted if name not in points]

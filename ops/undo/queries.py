@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -9,6 +10,7 @@ from ops.actions.replace import current_body
 from ops.actions.rewind_readers import with_spark_readers
 from ops.actions.rewind_sinks import check_sink
 from ops.actions.rewind_sql_sinks import sql_copies
+from ops.actions.rewind_tables import check_tables, declared_since
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
@@ -31,6 +33,7 @@ from pipelines.plan.sql_replay import sql_verdict
 from pipelines.reads.as_of import point_store
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.lineage import definitions_with
+from pipelines.tables.base import TABLES
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import PointEntry, PointStore, RestorePoint
 
@@ -82,9 +85,9 @@ class RewindableQuery:
             return EngineRewind(self.stages, self.settings, self.registry, row=self.row, spark=session, **effects)
         return SparkRewind(self.row, self.name, self.settings, self.registry, script.call, removes_rows=removes_rows)
 
-    def check(self, point: RestorePoint, script: ScriptProcess) -> QueryPlan:
-        """What a rewind to the point would do. Raises the reason if it is not possible."""
-        plan = self.check_replay(point, self._sink_plan(point, script), script)
+    def check(self, point: RestorePoint, script: ScriptProcess, rewound: Collection[str] = ()) -> QueryPlan:
+        """What a rewind to the point would do, along with the `rewound` queries. Raises the reason if it is not possible."""
+        plan = self.check_replay(point, self._sink_plan(point, script, {self.name, *rewound}), script)
         reasons, notes = self._against_replay(point, script)
         own = [Difference(f"{self.row.name}.{self.name}", reason) for reason in reasons]
         if keeps_rows(self.row, self.name, plan.sink):
@@ -130,12 +133,16 @@ class RewindableQuery:
         """Take its state and offsets back, after its sink. This can be repeated until the query runs."""
         self.rewindable(script, removes_rows=plan.sink.removes_rows).apply(plan.point, on_progress=on_progress)
 
-    def _sink_plan(self, point: RestorePoint, script: ScriptProcess) -> SinkPlan:
+    def _sink_plan(self, point: RestorePoint, script: ScriptProcess, rewound: Collection[str]) -> SinkPlan:
         if self.row.script is not None:
             topic = self.record.topic
             stages = [each.stage for each in self.stages]
-            history = FunctionHistory.of(current_body(self.settings, self.registry, self.row.name), self.name)
-            plan = check_sink(script, self.registry, self.name, point.sink, stages=stages, history=history)
+            body = current_body(self.settings, self.registry, self.row.name)
+            mark = None if point.sink is None or TABLES in point.sink else point.sink
+            history = FunctionHistory.of(body, self.name)
+            plan = check_sink(script, self.registry, self.name, mark, stages=stages, history=history)
+            if declared := declared_since(body, self.record, point):
+                plan = check_tables(script, self.registry, point, declared, rewound, plan)
         else:
             query = result_query(self.stages[-1].stage)
             assert query is not None

@@ -269,7 +269,17 @@ def _restore(
     for each in plan.pending_removals:
         on_progress(each.query, "removing the later rows from its sink")
         attempt.require_newest()
-        removed = restore_sink(script, each.query, each.point.sink, plan.id)
+        for table in each.sink.tables:
+            done = plan.restored_tables.get(each.query, {})
+            if table.mark is not None and table.location not in done:
+                done = {**done, table.location: restore_sink(script, each.query, table.mark, plan.id)}
+                reach("rewind.table-restored")
+                plan = replace(plan, restored_tables={**plan.restored_tables, each.query: done})
+                attempt.store(plan)
+        if each.sink.tables:
+            removed = "; ".join(f"in {location}, {text}" for location, text in plan.restored_tables[each.query].items())
+        else:
+            removed = restore_sink(script, each.query, each.point.sink, plan.id)
         reach("rewind.sink-restored")
         plan = replace(plan, removed={**plan.removed, each.query: removed})
         attempt.store(plan)

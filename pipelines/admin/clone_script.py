@@ -166,6 +166,8 @@ class ScriptClone:
             # They name revisions of the original.
             added_topics={},
             destinations={},
+            # Those are the original's tables.
+            written_tables={},
         )
         stages = tuple(self._stage(each.stage) for each in deployed_stages(self._row))
         archive = stored_code.encode(settings, self._name, script, self._bundle.packed())
@@ -193,6 +195,8 @@ class ScriptClone:
             plain_appends=(),
             calls=None,
             outputs=(),
+            declared_tables=(),
+            seen_targets=(),
             locations=(),
             location_refs={},
             in_use=(),

@@ -14,6 +14,7 @@ from pipelines.scripts.compiler.catalyst.fingerprint import plan_text
 from pipelines.scripts.compiler.catalyst.sources import stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.lineage import replay_verdict
+from pipelines.tables.declared import DeclaredTable
 from pipelines.tables.sources import has_changed_rows
 
 # How many rows of a DataFrame that the script has made from a list are compared.
@@ -32,7 +33,7 @@ def judged_again(found: FoundQuery) -> ReplayVerdict | None:
     """The verdict on the query as its script builds it now; None if the script starts it only after its first wait."""
     if found.frame is None or found.planned is None:
         return None
-    return replay_verdict(found.frame, found.planned.writer, without_secrets)
+    return replay_verdict(found.frame, found.planned.writer, without_secrets, found.record.lookups)
 
 
 def changed_joins(found: FoundQuery, since_ms: int) -> list[str]:
@@ -40,7 +41,11 @@ def changed_joins(found: FoundQuery, since_ms: int) -> list[str]:
     assert found.frame is not None
     with jvm.active(found.session):
         tables = (each for each in static_tables(jvm.analyzed(found.frame)) if each.versions is not None)
-        changed = (each.paths[0] for each in tables if has_changed_rows(found.session, each.versions, since_ms))
+        changed = [each.paths[0] for each in tables if has_changed_rows(found.session, each.versions, since_ms)]
+        lookups = (
+            DeclaredTable(found.session, location) for location, has_versions in found.record.lookups if has_versions
+        )
+        changed += [each.given for each in lookups if each.has_changed_rows(since_ms)]
         return list(dict.fromkeys(map(without_secrets, changed)))
 
 

@@ -23,6 +23,13 @@ def check_marked(found: FoundQuery, mark: Mark) -> tuple[str, str, list[str]] | 
         return _location(found, mark["url"]), sink.check(mark, _owner(found), found.checkpoint), sink.warnings()
 
 
+def check_table(found: FoundQuery, mark: Mark) -> tuple[str, list[str]]:
+    """What a restore of a function's table would do, and its warnings."""
+    with jvm.active(found.session):
+        table = open_marked(found.session, mark).restorable()
+        return table.check(mark, _owner(found), found.checkpoint), table.warnings()
+
+
 def has_changed_since(found: FoundQuery, mark: Mark) -> bool:
     """Whether a restore of the marked sink would remove or bring back any rows."""
     with jvm.active(found.session):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
 
@@ -14,6 +14,7 @@ _RESENT = "results are sent again; a key that the replay does not write keeps it
 _REPEATED = "rows written after the point stay, and the replay writes them a second time"
 _MERGE = "a MERGE that only inserts, or that updates only for a newer time, ignores the corrected rows"
 _NEW_IDS = "the replay has new batch ids, so exactly-once appends, run_once and a MERGE that adds are all repeated"
+_UNMARKED = f"the point has no mark of this table, so its {_REPEATED}"
 
 
 class Effect(StrEnum):
@@ -26,10 +27,20 @@ class Effect(StrEnum):
 
 
 @dataclass(frozen=True)
+class TablePlan:
+    """What becomes of a table that is declared for a function. Without a `mark`, its rows stay."""
+
+    location: str
+    text: str = _UNMARKED
+    mark: Mapping[str, Any] | None = field(default=None, hash=False)
+
+
+@dataclass(frozen=True)
 class SinkPlan:
     """A sink's part of a rewind's plan. `text` says the `effect` in words. Nothing here holds a secret.
 
     copies: the plans of the SQL sinks that copy this one, which is a result topic.
+    tables: those of its function, if any are declared.
     """
 
     effect: Effect
@@ -37,6 +48,7 @@ class SinkPlan:
     text: str
     warnings: tuple[str, ...] = ()
     copies: tuple[SinkPlan, ...] = ()
+    tables: tuple[TablePlan, ...] = ()
 
     @property
     def removes_rows(self) -> bool:
@@ -46,16 +58,19 @@ class SinkPlan:
     @property
     def needs_allow_repeats(self) -> bool:
         """Whether the user has to accept that rows stay, or come twice."""
-        return any(each.effect is Effect.REPEATED for each in (self, *self.copies))
+        is_repeated = any(each.effect is Effect.REPEATED for each in (self, *self.copies))
+        return is_repeated or any(each.mark is None for each in self.tables)
 
     def to_json(self) -> dict[str, Any]:
         own = {"effect": self.effect.value, "sink": self.sink, "text": self.text, "warnings": list(self.warnings)}
-        return {**own, "copies": [each.to_json() for each in self.copies]} if self.copies else own
+        parts = {"copies": [each.to_json() for each in self.copies], "tables": list(map(asdict, self.tables))}
+        return own | {name: each for name, each in parts.items() if each}
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> SinkPlan:
         copies = tuple(map(cls.from_json, fields.get("copies", ())))
-        return cls(Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"]), copies)
+        tables = tuple(TablePlan(**each) for each in fields.get("tables", ()))
+        return cls(Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"]), copies, tables)
 
 
 def sql_sink_plan(topic: str, *, is_table: bool) -> SinkPlan:

@@ -10,7 +10,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -62,6 +62,16 @@ class CallObserver(Protocol):
         ...
 
 
+class CallScope(Protocol):
+    """Encloses the calls of a function, to learn which tables they change."""
+
+    def call(self, frame: DataFrame, batch_id: int, identity: str) -> AbstractContextManager[None]: ...
+
+    def reported_write(self) -> AbstractContextManager[None]:
+        """Encloses a `DataFrame.write`, whose target `on_write` gets."""
+        ...
+
+
 class GuardedCallback:
     """Wraps a query's `foreachBatch` function, so that its appends are not repeated when a batch is replayed.
 
@@ -84,10 +94,11 @@ class GuardedCallback:
         on_write: OnWrite | None = None,
         failed_writes: FailedWrites | None = None,
         observer: CallObserver | None = None,
+        scope: CallScope | None = None,
     ) -> None:
         self.owner, self.exactly_once, self.kafka = owner, exactly_once, kafka
         self.kafka_aliases = tuple(kafka_aliases)
-        self.observer = observer
+        self.observer, self.scope = observer, scope
         self.secrets: set[str] = set()
         # State that the write targets keep between batches, such as producers.
         self.kept: dict[object, Any] = {}
@@ -131,15 +142,16 @@ class GuardedCallback:
         call = Call(
             identity, self.owner, batch_id, _token(), may_be_replay, stamps or {}, *cluster, self.kept, planned_ms
         )
-        batch, undone = self._call(frame, call)
-        if undone:
-            log.warning(
-                "the rows of a skipped append changed before the function returned; calling it again",
-                query=self.owner,
-                batch=batch_id,
-                targets=without_secrets(", ".join(undone)),
-            )
-            batch, _ = self._call(frame, replace(call, token=_token(), may_be_replay=True))
+        with nullcontext() if self.scope is None else self.scope.call(frame, batch_id, identity):
+            batch, undone = self._call(frame, call)
+            if undone:
+                log.warning(
+                    "the rows of a skipped append changed before the function returned; calling it again",
+                    query=self.owner,
+                    batch=batch_id,
+                    targets=without_secrets(", ".join(undone)),
+                )
+                batch, _ = self._call(frame, replace(call, token=_token(), may_be_replay=True))
         self._finished = (identity, batch_id)
         errors = batch.outcomes.by_target()
         self._failed_writes.add_batch(batch_id, errors)
@@ -253,7 +265,8 @@ class RunningBatch:
         if write.format in ("console", "noop"):
             write.plain()
             return
-        with self.outcomes.noting_write(write):
+        scope = self.callback.scope
+        with nullcontext() if scope is None else scope.reported_write(), self.outcomes.noting_write(write):
             if self.callback.observer is not None:
                 self.callback.observer.before_write(write)
             self._write_to(write, *write.destination(self.callback.kept))

@@ -10,7 +10,7 @@ from pyspark.sql.types import StructType
 
 from pipelines.delivery.arrow_sink import ArrowSink
 from pipelines.delivery.base import Sink, sink_failed
-from pipelines.delivery.callback import CallObserver, GuardedCallback, OnWrite
+from pipelines.delivery.callback import CallObserver, CallScope, GuardedCallback, OnWrite
 from pipelines.delivery.guarantees import is_callback
 from pipelines.delivery.rows import DeliveredRows
 from pipelines.delivery.stock_query import StockQuerySink
@@ -39,6 +39,7 @@ def sink_of(
     failed_writes: FailedWrites | None = None,
     observer: CallObserver | None = None,
     uses_arrow: bool = True,
+    scope: CallScope | None = None,
 ) -> Sink:
     """Build the sink for a script's `writeStream` settings (`writer`). Nothing is written before it is opened.
 
@@ -63,6 +64,7 @@ def sink_of(
         on_write=on_write,
         failed_writes=failed_writes,
         observer=observer,
+        scope=scope,
     )
     return CallbackSink(session, schema, callback)
 

@@ -20,6 +20,7 @@ from typing import Any
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.fresh_starts import discarded_topics, fresh_queries, job_changes, without_starts, without_state
 from pipelines.metastore.function_calls import earlier_writes, has_calls
+from pipelines.metastore.function_tables import earlier_tables
 from pipelines.metastore.generations import deleting_topics
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
@@ -65,6 +66,9 @@ _REPORTED = (
     "in_use_refs",
     "write_refs",
     "replay",
+    "declared_tables",
+    "lookups",
+    "seen_targets",
 )
 # More such fields, for which an empty value is a finding too.
 _REPORTED_IF_EMPTY = ("differences", "rewind_obstacle")
@@ -72,6 +76,8 @@ _REPORTED_IF_EMPTY = ("differences", "rewind_obstacle")
 _COMPUTATION = ("code", "packages", "time_zone", "spark_version")
 # What a deploy declares for backfills. It leaves out those that it removes.
 _DECLARED = ("idempotent", "destinations")
+# The declarations that only a new revision changes, because a driver needs them from its start.
+_TABLES = ("written_tables", "read_tables")
 
 
 def decide_job(statement: Statement, job: Job, snapshot: Definitions, resources: ExternalResources) -> Accepted:
@@ -217,7 +223,8 @@ def _redeployed(script: dict[str, Any], deployed_again: dict[str, Any]) -> dict[
 
 def _unseen(query: dict[str, Any]) -> dict[str, Any]:
     """The record of a query that the newest deploy has not seen, and of which it therefore expects nothing."""
-    record = {field: value for field, value in query.items() if field not in ("locations", "location_refs")}
+    of_its_revision = ("locations", "location_refs", "declared_tables", "lookups", "seen_targets")
+    record = {field: value for field, value in query.items() if field not in of_its_revision}
     if "replay" in record:
         record["replay"] = {**record["replay"], "filters": ""}
     return record | {"calls": {}} if has_calls(query) else record
@@ -263,7 +270,8 @@ def _replaced(
     changed = job_changes(pipeline, old, job.stages, fresh)
     body = _with_queries(pipeline, without_state(old, fresh), changed, job, resources)
     same = _redeployed(old["script"], job.script)
-    is_same_script = all(same.get(field) == value for field, value in job.script.items() if field != "queries")
+    compared = {*job.script, *_TABLES} - {"queries"}
+    is_same_script = all(same.get(field) == job.script.get(field) for field in compared)
     if body == old and is_same_script and not job.is_changed:
         return Accepted(() if same == old["script"] else (put(PIPELINE, pipeline, {**old, "script": same}),))
     records = [
@@ -284,6 +292,8 @@ def _replaced(
     body = with_history(old=old, new=body, reverts_to=statement.reverts_to)
     if seen := earlier_writes(old, _kept_codes(body)):
         body["earlier_writes"] = seen
+    if tables := earlier_tables(old):
+        body["earlier_tables"] = tables
     kept = {_archive_name(snapshot, pipeline, code) for code in _kept_codes(body) - {script["code"]}}
     new = code_name(pipeline, script["code"])
     unused = [name for name in snapshot.names(CODE) if is_code_of(pipeline, name) and name not in (*kept, new)]

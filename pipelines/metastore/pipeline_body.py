@@ -85,6 +85,13 @@ class SeenWrites(TypedDict):
     revisions: NotRequired[list[EarlierCalls]]
 
 
+class EarlierTables(TypedDict):
+    """The targets of a query's function, each with the last revision that has `declared` it, or has only `seen` it."""
+
+    declared: dict[str, int]
+    seen: dict[str, int]
+
+
 class Replacement(TypedDict):
     """A script's latest `deploy --replace`: the revision that it created, and whether it had `--keep-undelivered`.
 
@@ -125,6 +132,7 @@ class PipelineBody(TypedDict):
     retired: NotRequired[list[StageEntry]]
     earlier: NotRequired[list[EarlierVersion]]
     earlier_writes: NotRequired[dict[str, SeenWrites]]
+    earlier_tables: NotRequired[dict[str, EarlierTables]]
     replacement: NotRequired[Replacement]
     generation: NotRequired[int]
     next: NotRequired[PendingGeneration]

@@ -18,6 +18,8 @@ from pipelines.metastore.database import Base, reading, writing
 from statestore.errors import InvalidInput
 
 OWED_BACKFILL, UNSAFE_WRITE, LOST_CHECKPOINT = "owed-backfill", "unsafe-write", "lost-checkpoint"
+# A function has broken the promise of `--writes`, or another writer has.
+UNDECLARED_WRITE, OTHER_WRITER = "undeclared-write", "other-writer"
 # The options of a backfill that decide which rows its range means.
 _TARGET_OPTIONS = ("destination", "time_column")
 
@@ -141,6 +143,11 @@ class StandingWarnings:
         with writing(self._engine) as connection:
             connection.execute(delete(WarningRow).where(WarningRow.id.in_([each.id for each in chosen])))
         return chosen
+
+    def end(self, pipeline: str, query: str, kind: str) -> None:
+        """End a query's warnings of this kind, whose cause is gone."""
+        with writing(self._engine) as connection:
+            connection.execute(delete(WarningRow).filter_by(pipeline=pipeline, query=query, kind=kind))
 
     def backfilled(self, pipeline: str, query: str, from_ms: int, to_ms: int, options: Mapping[str, Any]) -> None:
         """Take a range that a backfill with these options has corrected out of the query's warnings."""

@@ -51,6 +51,7 @@ from pipelines.script_runtime.queries.locations import (
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
 from pipelines.scripts.compiler.catalyst import kafka_sources
 from pipelines.scripts.compiler.fresh_start import require_started
+from pipelines.scripts.compiler.function_tables import require_declarable, require_same_tables, table_notices
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.lake import engine_steps
 from pipelines.scripts.compiler.lineage import with_lineage
@@ -309,6 +310,8 @@ class Inspector:
             query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
             planned = with_backfill(query, self._secrets)
         if self._is_deploy:
+            require_declarable(frame.sparkSession, script, planned.record, [each.record for each in self._planned])
+            self._notices += table_notices(planned.record, self._deployed)
             self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
             self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
             planned = self._judged(script, frame, self._with_locations(frame, planned))
@@ -349,7 +352,9 @@ class Inspector:
             self._unsafe[record.name] = self._secrets.masked(objection.reason)
         if record.verdict is not None:
             return planned
-        return replace(planned, record=with_lineage(record, frame, writer, self._settings, self._secrets.masked))
+        return replace(
+            planned, record=with_lineage(record, frame, writer, self._settings, self._secrets.masked, script)
+        )
 
     def _with_locations(self, frame: DataFrame, planned: PlannedQuery) -> PlannedQuery:
         refs = absolute_refs(frame.sparkSession, planned, self._request.pipeline, self._settings)
@@ -411,7 +416,11 @@ class Inspector:
             time_columns=request.time_columns if request.time_columns or request.stored else before.time_columns,
             idempotent=before.idempotent if request.idempotent is None else request.idempotent,
             destinations=before.destinations if request.destinations is None else request.destinations,
+            written_tables=before.written_tables if request.written_tables is None else request.written_tables,
+            read_tables=before.read_tables if request.read_tables is None else request.read_tables,
         )
+        if deployed is not None and not request.replaces:
+            require_same_tables(deployed, script)
         planner = Planner(
             request.pipeline,
             script,

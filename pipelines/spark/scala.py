@@ -46,6 +46,19 @@ def sql_object(name: str) -> Any:
     return _object(SparkContext._gateway, _SQL + name)
 
 
+def compiled_instance(source: str, name: str, *arguments: object) -> Any:
+    """A new object of a class in this Java source. The compiler that Spark uses for its generated code compiles it once."""
+    listed = java_class("java.util.ArrayList")(list(arguments))
+    return _compiled(SparkContext._gateway, source).loadClass(name).getConstructors()[0].newInstance(listed.toArray())
+
+
+@cache
+def _compiled(gateway: Any, source: str) -> Any:
+    compiler = gateway.jvm.org.codehaus.janino.SimpleCompiler()
+    compiler.cook(source)
+    return compiler.getClassLoader()
+
+
 def session_state(session: SparkSession) -> Any:
     """Catalyst's parser, optimizer, planner and settings for this session."""
     return session._jsparkSession.sessionState()

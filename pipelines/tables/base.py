@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 Mark = Mapping[str, Any]
 # A field that a sink's mark gains when its point is read: the ids of the query's other checkpoints on Spark.
 OTHER_IDENTITIES = "other_identities"
+# A field that the mark of a function's table gains for a check or a restore: the `stamps` of its `Owner`.
+OWN_STAMPS = "own_stamps"
+# The mark of a function has its "identity", and in this field the mark of each declared table.
+TABLES = "tables"
 LATER_POINT = "choose a later time, or correct the rows with `rollforward backfill`"
 # Commits the files of a batch, which are given by their names in the sink's folder.
 CommitFiles = Callable[[Mapping[str, "DataFile"]], None]

@@ -11,6 +11,8 @@ _IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
 # How the `userMetadata` of our own commits begins. "pipeline/query" follows.
 BACKFILL_NOTE = "Rollforward backfill of "
 REWIND_NOTE = "Rollforward rewind of "
+# The same for all other commits of a pipeline that declares tables. A session of one query says which that is.
+PIPELINE_STAMP, QUERY_STAMP = "Rollforward pipeline ", "Rollforward query "
 
 
 def identity_of(*parts: str) -> str:
@@ -23,17 +25,34 @@ def function_application(identity: str, write_id: str, *, version: int = 2) -> s
     return f"rollforward-{'2-' if version == 2 else ''}{identity}-{write_id}"
 
 
+def stamps_of(owner: str) -> tuple[str, str]:
+    """The stamp of the query "pipeline/query", and that of its pipeline."""
+    return QUERY_STAMP + owner, PIPELINE_STAMP + owner.partition("/")[0]
+
+
+def is_stamp(note: str) -> bool:
+    """Whether a commit's note is the stamp of a pipeline or a query."""
+    return note.startswith((PIPELINE_STAMP, QUERY_STAMP))
+
+
+def is_function_application(application: str) -> bool:
+    """Whether it is a `function_application`."""
+    return application.startswith("rollforward-")
+
+
 @dataclass(frozen=True)
 class Owner:
     """A query as the writer of a table. `name` is "pipeline/query".
 
     identities: the ids under which sinks know its batches, the current one first. A script's own `txnAppId` is one too.
     earlier_names: those of the removed queries that it continues.
+    stamps: the stamps that count as its own. Only the declared tables of its function have any.
     """
 
     name: str
     identities: Sequence[str] = ()
     earlier_names: Sequence[str] = ()
+    stamps: Sequence[str] = ()
 
     @property
     def backfill_note(self) -> str:
@@ -51,7 +70,9 @@ class Owner:
         """
         names = (self.name, *self.earlier_names)
         is_signed = any(note == BACKFILL_NOTE + name or note.startswith(f"{REWIND_NOTE}{name} (") for name in names)
-        return is_signed or any(each in self.identities or each.startswith(self._appends) for each in applications)
+        if is_signed or note in self.stamps:
+            return True
+        return any(each in self.identities or each.startswith(self._appends) for each in applications)
 
     @cached_property
     def _appends(self) -> tuple[str, ...]:

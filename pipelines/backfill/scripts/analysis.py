@@ -195,7 +195,8 @@ def _rejection(causes: Sequence[Cause], if_allowed: BackfillPlan) -> BackfillPla
 
 
 def _analysed(query: ScriptQuery, compiled: CompiledQuery, own: str, shared: list[str]) -> Analysis:
-    volatile, reads_tables = Volatility(jvm.analyzed(query.frame)).columns, lineage.reads_tables(compiled.plan)
+    volatile = Volatility(jvm.analyzed(query.frame)).columns
+    reads_tables = lineage.reads_tables(compiled.plan) or bool(query.planned.record.lookups)
     notes = ["it joins a static table, so it needs --current-tables"] * reads_tables
     found = Analysis(BackfillPlan(query.name, DESTINATION, hint=INTO), None, volatile, reads_tables)
     try:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import parse_destination
 from pipelines.plan.query_lookup import find_query
+from pipelines.scripts.deployment.declared_tables import READS, WRITES
 from pipelines.scripts.deployment.definition import QueryRecord, Request, Script
 from statestore.errors import InvalidInput
 
@@ -60,6 +61,8 @@ def unknown_queries(request: Request, queries: Sequence[QueryRecord]) -> list[st
     named: dict[str, Iterable[str]] = {
         "--idempotent": upsert_keys(request.idempotent or ()),
         "--backfill-into": request.destinations or (),
+        WRITES: request.written_tables or (),
+        READS: request.read_tables or (),
         "--time-column": [each.partition("=")[0] for each in request.time_columns if "=" in each],
     }
     return [

@@ -43,6 +43,7 @@ from pipelines.scripts.deployment.lineage import database_writers
 from pipelines.scripts.deployment.old_records import written_refs
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.background import run_in_background
+from pipelines.spark.commands import unlisted
 from pipelines.spark.hadoop import Folder
 from pipelines.spark.script_session import job_session
 from pipelines.spark.streams import Execution
@@ -128,7 +129,13 @@ class ScriptBackfills:
         backfills = SparkBackfills(
             query, execution, self.requests(query.name), backfill, self._require_newest, self._secrets.masked
         )
-        run_in_background(f"backfills-{query.name}", partial(backfills.serve, is_active))
+
+        def serve() -> None:
+            # Otherwise its writes could be taken for those of another query's function.
+            with unlisted(frame.sparkSession):
+                backfills.serve(is_active)
+
+        run_in_background(f"backfills-{query.name}", serve)
 
     def find_start(self, frame: DataFrame, planned: PlannedQuery, is_active: Callable[[], bool]) -> None:
         """Find where a query's results begin, in the background, unless an earlier driver has."""

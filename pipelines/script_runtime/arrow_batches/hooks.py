@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
 from importlib.resources import files
 from typing import Any
 
@@ -18,6 +17,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.jvm import Plan
+from pipelines.spark.scala import compiled_instance
 
 _STATUS_TIMEOUT_S = 60
 _SOURCE = files(__package__).joinpath("hooks.java").read_text(encoding="utf-8")
@@ -100,12 +100,4 @@ def _lineage(rdd: Any) -> Iterator[str]:
 def _new(session: SparkSession, name: str, *arguments: object) -> Any:
     gateway: Any = session.sparkContext._gateway
     ensure_callback_server_started(gateway)  # type: ignore[no-untyped-call]
-    listed = gateway.jvm.java.util.ArrayList(list(arguments))
-    return _classes(gateway).loadClass(name).getConstructors()[0].newInstance(listed.toArray())
-
-
-@cache
-def _classes(gateway: Any) -> Any:
-    compiler = gateway.jvm.org.codehaus.janino.SimpleCompiler()
-    compiler.cook(_SOURCE)
-    return compiler.getClassLoader()
+    return compiled_instance(_SOURCE, name, *arguments)

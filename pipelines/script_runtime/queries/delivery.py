@@ -14,6 +14,7 @@ from pipelines.delivery.sinks import sink_of
 from pipelines.delivery.stage import sink_identity
 from pipelines.metastore.deploy import DeployedStage
 from pipelines.plan.stage import FIRST_TRIGGER, is_appended
+from pipelines.script_runtime.queries.function_tables import FunctionTables
 from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.task_counts import definition_of
@@ -39,8 +40,10 @@ def query_sink(
 
 
 def delivered_mark(
-    session: SparkSession, writer: Writer, last: DeployedStage, settings: Settings
+    session: SparkSession, writer: Writer, last: DeployedStage, settings: Settings, tables: FunctionTables | None = None
 ) -> dict[str, Any] | None:
-    """The mark of the sink that the delivery stage `last` writes."""
+    """The mark of the sink that the delivery stage `last` writes, or of the declared `tables` of its function."""
     identity = sink_identity(last.pipeline, last.stage.name, Admin(settings.kafka_config()), last.generation)
+    if tables is not None and tables.is_declared:
+        return tables.mark().of(identity)
     return mark_sink(session, writer, identity, retention_s=settings.snapshot_retention_s)

@@ -40,6 +40,7 @@ from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import delivered_mark, query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
+from pipelines.script_runtime.queries.function_tables import FunctionTables, findings_of
 from pipelines.script_runtime.queries.input_counts import initial_offsets
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
@@ -61,10 +62,11 @@ from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.fresh_start import fresh_folder
 from pipelines.scripts.compiler.latest import Ends, engine_starts
-from pipelines.scripts.compiler.lineage import target_location, with_lineage
+from pipelines.scripts.compiler.lineage import with_lineage
 from pipelines.scripts.compiler.planner import PlannedQuery, Planner, is_recoverable, own_checkpoint
 from pipelines.scripts.compiler.topic_changes import accepts_loss
 from pipelines.scripts.compiler.tuning import new_state_partitions
+from pipelines.scripts.deployment.declared_tables import tables_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.java import trigger_interval_s
@@ -185,7 +187,7 @@ class Launcher:
 
     def _with_lineage(self, frame: DataFrame, planned: PlannedQuery) -> QueryRecord:
         """The query's record with what it reads and writes in this run, which is also reported to the metastore."""
-        record = with_lineage(planned.record, frame, planned.writer, self._settings, self._secrets.masked)
+        record = with_lineage(planned.record, frame, planned.writer, self._settings, self._secrets.masked, self._script)
         if self.reports_writes:
             self.writes.report_lineage(record)
         return record
@@ -271,10 +273,11 @@ class Launcher:
             for each, (_, program) in zip(deployed, compiled.stages, strict=False)
         ]
         if compiled.delivered is not None and len(deployed) > len(stages):
-            options = {"uses_arrow": self._settings.script_arrow, **self._guarding(planned, session)}
+            tables = self._function_tables(planned, session)
+            options = {"uses_arrow": self._settings.script_arrow, **self._guarding(planned, tables)}
             sink = query_sink(session, planned, lambda: query_driver.stages[0].newest, **options)
             sink.open()
-            mark = partial(delivered_mark, job_session(session), planned.writer, deployed[-1], self._settings)
+            mark = partial(delivered_mark, job_session(session), planned.writer, deployed[-1], self._settings, tables)
             stages.append((deployed[-1], DeliveryRunner(deployed[-1].stage, sink, mark, deployed[-1].generation)))
         settings = self._settings.model_copy(
             update={"accept_loss": accepts_loss(compiled) or self._settings.accept_loss}
@@ -352,10 +355,11 @@ class Launcher:
                 self.checkpoints.allow(warning)
             native.option("checkpointLocation", location)
         open_sink(session, writer).before_stream()
-        points = None if location is None else self._begin_points(frame, planned, location)
+        tables = self._function_tables(planned, session)
+        points = None if location is None else self._begin_points(frame, planned, location, tables)
         if own_agent():
             self._record_checkpoint(name, location)
-        callback = GuardedCallback(writer.function, **self._guarding(planned, session)) if is_callback(writer) else None
+        callback = GuardedCallback(writer.function, **self._guarding(planned, tables)) if is_callback(writer) else None
         arrow = ArrowBatches(name, frame, writer, self._settings, self._secrets.masked)
         if callback is not None:
             native.foreachBatch(working_for(name)(arrow.checked(callback)))
@@ -404,13 +408,15 @@ class Launcher:
         self.backfills.on_spark(frame, planned, started.id, query.execution, lambda: query.isActive)
         return query
 
-    def _begin_points(self, frame: DataFrame, planned: PlannedQuery, location: str) -> SparkPoints | None:
+    def _begin_points(
+        self, frame: DataFrame, planned: PlannedQuery, location: str, tables: FunctionTables | None
+    ) -> SparkPoints | None:
         """Record that a query on Spark is about to start. Returns what takes its restore points, if it gets any."""
         name, points = planned.record.name, None
         # The copies of a state that every run discards would only pile up.
         if not planned.record.rewind_obstacle and (self.checkpoints.keeps(name) or not has_state(jvm.analyzed(frame))):
             points = SparkPoints(
-                self._row, frame, planned, location, self._settings, self._secrets.masked, self._is_held
+                self._row, frame, planned, location, self._settings, self._secrets.masked, self._is_held, tables
             )
             self.spark_points[name] = points
             points.before_start()
@@ -451,14 +457,24 @@ class Launcher:
             else engine_starts(query_driver[0].stage for query_driver in self._deployed.values())
         )
 
-    def _guarding(self, planned: PlannedQuery, session: SparkSession) -> dict[str, Any]:
+    def _function_tables(self, planned: PlannedQuery, session: SparkSession) -> FunctionTables | None:
+        """What follows the tables of the query's function; None if it has another sink."""
+        if not is_callback(planned.writer):
+            return None
+        record = planned.record
+        declared = tables_of(self._script.written_tables, record, self._script.queries)
+        findings = findings_of(self._row, record, self._registry, self.writes) if self.reports_writes else None
+        owner = f"{self._row.name}/{record.name}"
+        return FunctionTables(job_session(session), owner, declared, self._secrets.masked, findings)
+
+    def _guarding(self, planned: PlannedQuery, tables: FunctionTables | None) -> dict[str, Any]:
         query, is_followed = planned.record.name, self.reports_writes and is_callback(planned.writer)
 
         def on_write(seen: SeenWrite) -> None:
             if self.reports_writes:
                 self.writes.report(query, seen.to_json())
-            if self.reports_writes and seen.ref is not None:
-                self.writes.report_output(query, self._secrets.masked(target_location(session, seen.ref)))
+            if tables is not None and seen.ref is not None:
+                tables.saw_write(seen.ref)
 
         return {
             "owner": f"{self._row.name}/{query}",
@@ -466,6 +482,7 @@ class Launcher:
             "kafka": self._settings.kafka_config(),
             "kafka_aliases": self._settings.kafka_aliases,
             "on_write": on_write,
+            "scope": tables,
             "observer": self.backfills.follow_calls(planned, self.writes.report_calls) if is_followed else None,
             "failed_writes": self.failed_writes.setdefault(query, FailedWrites(query, self._secrets.masked)),
         }

@@ -111,7 +111,7 @@ class Rebuild:
     def _sink_ends_at_point(self) -> bool:
         mark, table = self.point.sink, restorable_sink(self.session, self.writer)
         if mark is not None and table is not None:
-            if without_secrets(marked_location(table)[1]) != mark["url"]:
+            if without_secrets(marked_location(table)[1]) != mark.get("url"):
                 return False
             try:
                 if not table.restorable().has_changed(mark, None):

@@ -1,8 +1,8 @@
 """Takes the restore points of a query that Spark runs, without pausing it.
 
 A point is of the last batch in the commit log. The sink's mark leaves out any later batch, so it does not matter whether
-Spark is writing one, or has failed in one. Spark keeps the state of its last hundred batches, so the copy seldom has to
-start again.
+Spark is writing one, or has failed in one. A function's tables are marked after each call instead, and a batch without
+such marks gets no point. Spark keeps the state of its last hundred batches, so the copy seldom has to start again.
 """
 
 from __future__ import annotations
@@ -25,14 +25,16 @@ from pipelines.config.settings import Settings
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.plan.replay import Cause
+from pipelines.script_runtime.queries.function_tables import FunctionTables
 from pipelines.script_runtime.queries.state_points import StatePoints
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.sources import has_state
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
+from pipelines.tables.base import TABLES
 from pipelines.tables.marks import mark_sink
-from statestore.errors import InvalidInput
+from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
 from statestore.runtime.clock import Deadline, now_ms
@@ -62,6 +64,7 @@ class SparkPoints:
     """The points of one run of a query, whose checkpoint is at `location`. `warning` says why they keep failing.
 
     is_held: says whether no point may be deleted now.
+    tables: those of its function, if it has one.
     start_id: the id under which the metastore has recorded this run, if it has.
     """
 
@@ -74,9 +77,11 @@ class SparkPoints:
         settings: Settings,
         masked: Callable[[str], str],
         is_held: Callable[[], bool],
+        tables: FunctionTables | None = None,
     ) -> None:
         self.warning = self.start_id = ""
         self._is_held = is_held
+        self._tables = tables if tables is not None and tables.is_declared else None
         config = settings.snapshot_config()
         is_stateful = config is not None and has_state(jvm.analyzed(frame))
         self._state = StatePoints(frame.sparkSession, location, row.name, config) if config and is_stateful else None
@@ -107,6 +112,8 @@ class SparkPoints:
     def before_start(self) -> None:
         """At a revision's first start, take the point that its predecessor has missed if it was killed."""
         last = self._checkpoint.committed()
+        if self._tables is not None and not self._checkpoint.has_unfinished_batch():
+            self._tables.mark_as(-1 if last is None else last.batch)
         if last is None:
             self._first_start_ms = now_ms()
             return
@@ -220,10 +227,17 @@ class SparkPoints:
         self._compaction.store(self._open_store(query_id))
         # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
         started_ms, self._first_start_ms = self._first_start_ms, None
-        if started_ms is not None and self._has_start() and (start := self._checkpoint.before_first_batch()):
+        if (
+            started_ms is not None
+            and self._has_start()
+            and self._is_marked(-1)
+            and (start := self._checkpoint.before_first_batch())
+        ):
             self._put(query_id, start, START, revision=0, at_ms=started_ms)
         # Right after a rewind, the query is at the point that it went back to.
-        if last.batch > self._batch and last.rewound_to is None:
+        if last.batch == self._batch and reason == REPLACEMENT:
+            self._add_marks(query_id)
+        if last.batch > self._batch and last.rewound_to is None and self._is_marked(last.batch):
             last, self._at_ms = self._put(query_id, last, reason, revision=revision, at_ms=at_ms)
             self._batch = last.batch
         is_at_point = last.batch == self._batch or last.rewound_to is not None
@@ -231,6 +245,21 @@ class SparkPoints:
             reach("spark-rebuild.before-stop-record")
             batch = last.batch if last.rewound_to is None else last.rewound_to
             self._open_store(query_id).record_stop(batch, self.start_id)
+
+    def _is_marked(self, batch: int) -> bool:
+        return self._tables is None or self._tables.marks_after(batch) is not None
+
+    def _add_marks(self, query_id: str) -> None:
+        """Give the newest point the marks of the tables that this revision is the first to declare."""
+        if self._tables is None or (marks := self._tables.marks_after(self._batch)) is None:
+            return
+        store = self._open_store(query_id)
+        point = store.read(store.entries()[-1])
+        if point.sink is None or TABLES in point.sink:
+            known = [] if point.sink is None else point.sink[TABLES]
+            added = [each for each in marks.of(query_id)[TABLES] if all(each["url"] != old["url"] for old in known)]
+            if added:
+                self._store_point(store, replace(point, sink={"identity": query_id, TABLES: [*known, *added]}))
 
     def _has_start(self) -> bool:
         """Whether the query can go back to before its first batch. Spark applies an initial state only in batch 0."""
@@ -258,7 +287,7 @@ class SparkPoints:
                 # The sink's mark comes first, because finding it takes longer with each later batch.
                 point = self._point(query_id, last, reason, revision, at_ms)
                 try:
-                    state = self._state.copy(copier, store, last, at_ms)
+                    state = self._state.copy(copier, store, last, point.at_ms)
                     break
                 except IncompleteState:
                     attempts -= 1
@@ -273,7 +302,13 @@ class SparkPoints:
     def _point(self, query_id: str, last: OffsetEntry, reason: str, revision: int, at_ms: int) -> RestorePoint:
         record, writer, settings = self._planned.record, self._planned.writer, self._settings
         session = self._frame.sparkSession
-        sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
+        if self._tables is None:
+            sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
+        elif (marks := self._tables.marks_after(last.batch)) is None:
+            raise Unavailable("the function's tables were not marked after the batch", batch=last.batch)
+        else:
+            # A backfill since then is not in the marks, and must count as one after the point.
+            sink, at_ms = marks.of(query_id), marks.at_ms
         topics = self._admin.describe(list(kafka_offsets(last.offsets)))
         position = SparkPosition(
             query_id,

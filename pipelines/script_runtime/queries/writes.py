@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -44,6 +44,7 @@ class WriteReports:
         self._plain_appends = {query.name: list(query.plain_appends) for query in script.queries}
         self._records = {query.name: query for query in script.queries}
         self._calls: dict[str, Calls] = {}
+        self._targets: dict[str, dict[str, bool]] = {}
         self._lineage_reports: Counter[str] = Counter()
         self._reports = ReportQueue(pipeline)
 
@@ -51,13 +52,18 @@ class WriteReports:
         """Queue a report of what a query reads and writes if that has changed. A new query has just stored its own."""
         name = record.name
         known = self._records.setdefault(name, record)
-        outputs = record.outputs or known.outputs
+        is_function = record.declared.sink.is_batch_function
+        outputs = (
+            tuple(dict.fromkeys((*known.outputs, *record.outputs))) if is_function else record.outputs or known.outputs
+        )
         now = replace(known, sources=record.sources, change_options=record.change_options, outputs=outputs)
+        now = replace(now, declared_tables=record.declared_tables, lookups=record.lookups)
         if now != known and self._lineage_reports[name] < _REPORTS_MAX:
             self._records[name] = now
             self._lineage_reports[name] += 1
             sources, options = list(map(list, now.sources)), list(map(list, now.change_options))
-            self._put(name, sources=sources, change_options=options, outputs=list(outputs))
+            declared = {"declared_tables": list(now.declared_tables), "lookups": list(map(list, now.lookups))}
+            self._put(name, sources=sources, change_options=options, outputs=list(outputs), **declared)
         self._report_verdict(record)
 
     def report_in_use(self, query: str, refs: QueryRefs, state: str) -> None:
@@ -100,6 +106,24 @@ class WriteReports:
         if location and location not in known.outputs and len(known.outputs) < _REPORTS_MAX:
             self.report_lineage(replace(known, outputs=(*known.outputs, location)))
 
+    def report_declared(self, query: str, locations: Sequence[str]) -> None:
+        """Queue a report of where a function's declared tables are, if that has changed. It may have created one by name."""
+        self.report_lineage(replace(self._records[query], declared_tables=tuple(locations), outputs=tuple(locations)))
+
+    def is_of_another(self, query: str, location: str) -> bool:
+        """Whether another query of the script is known to write this table or folder."""
+        return any(location in each.outputs for each in list(self._records.values()) if each.name != query)
+
+    def report_target(self, query: str, target: str, *, is_restorable: bool, timeout_s: float) -> bool:
+        """Add to a function's `seen_targets`, and wait up to `timeout_s` for that. Returns False if they are too many."""
+        before = self._targets.setdefault(query, dict(self._records[query].seen_targets))
+        if target in before or len(before) >= _REPORTS_MAX:
+            return target in before
+        seen = self._targets[query] = {**before, target: is_restorable}
+        fields = {"name": query, "seen_targets": list(map(list, seen.items()))}
+        self._send_and_wait(fields, timeout_s, on_error=lambda: self._targets[query].pop(target, None))
+        return True
+
     def report(self, query: str, seen: Mapping[str, Any]) -> None:
         """Queue a report to the metastore about one write of a `foreachBatch` function.
 
@@ -131,20 +155,28 @@ class WriteReports:
         if self._calls.get(query) == calls:
             return
         self._calls[query] = calls
-        statement, ended = self._statement(queries=[{"name": query, "calls": calls.to_json()}]), threading.Event()
+        fields = {"name": query, "calls": calls.to_json()}
+        self._send_and_wait(fields, timeout_s, on_error=lambda: self._calls.pop(query, None))
+
+    def _send_and_wait(self, fields: Mapping[str, object], timeout_s: float, on_error: Callable[[], object]) -> None:
+        """`on_error` lets the next call of the function make the report again."""
+        statement, ended = self._statement(queries=[fields]), threading.Event()
 
         def send() -> None:
             try:
                 execute(statement, self._settings)
             except Exception:
-                # The next call of the function reports them again.
-                self._calls.pop(query, None)
+                on_error()
                 raise
             finally:
                 ended.set()
 
         self._reports.put(send)
         ended.wait(timeout_s)
+
+    def report_later(self, store: Callable[[], object]) -> None:
+        """Queue another change of the metastore."""
+        self._reports.put(store)
 
     def report_zone(self, zone: str) -> None:
         """Queue a report of the time zone in which a script that has none stored is running. Later drivers use it."""

@@ -5,7 +5,7 @@ A table is identified by its location, because each script has its own names for
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -23,10 +23,12 @@ from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
-from pipelines.scripts.deployment.definition import SPARK, QueryRecord, SourceKind
+from pipelines.scripts.deployment.declared_tables import tables_of
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script, SourceKind
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from pipelines.tables.catalog import written_location
+from pipelines.tables.declared import DeclaredTable
 from pipelines.tables.formats import change_option, format_named
 from pipelines.tables.marks import restorable_sink
 from pipelines.tables.writer import Writer
@@ -40,10 +42,20 @@ _LIMITS = {
 
 
 def with_lineage(
-    record: QueryRecord, frame: DataFrame, writer: Writer, settings: Settings, masked: Callable[[str], str]
+    record: QueryRecord,
+    frame: DataFrame,
+    writer: Writer,
+    settings: Settings,
+    masked: Callable[[str], str],
+    script: Script | None = None,
 ) -> QueryRecord:
-    """The record with the query's `sources`, `change_options` and `rewind_obstacle`, and `outputs` if its sink has files."""
+    """The record with the query's `sources`, `change_options` and `rewind_obstacle`, and `outputs` if its sink has files.
+
+    With its `script`, it also gets the tables that are declared for its function.
+    """
     session = frame.sparkSession
+    if script is not None:
+        record = _with_declared(record, session, script, masked)
     # Without micro-batches, Spark reports no positions.
     sources = [("", {})] if writer.is_continuous else stream_sources(frame)
     found = [_source(session, name, options, settings) for name, options in sources]
@@ -57,14 +69,28 @@ def with_lineage(
         record,
         sources=tuple(dict.fromkeys((kind.value, masked(value)) for kind, value in found)),
         change_options=tuple(dict.fromkeys(tables)),
-        outputs=(masked(output),) if output else (),
+        outputs=(masked(output),) if output else record.declared_tables,
         rewind_obstacle=rewind_obstacle(frame, writer, settings) if record.engine == SPARK else "",
         replay=_stored_verdict(record, frame, writer, masked),
     )
 
 
-def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str]) -> ReplayVerdict:
-    """What the query allows, and the tables that it joins."""
+def _with_declared(
+    record: QueryRecord, session: SparkSession, script: Script, masked: Callable[[str], str]
+) -> QueryRecord:
+    written, read = (
+        [DeclaredTable(session, given) for given in tables_of(declared, record, script.queries)]
+        for declared in (script.written_tables, script.read_tables)
+    )
+    locations = (masked(target_location(session, each.ref)) for each in written)
+    lookups = ((masked(target_location(session, each.ref)), not each.why_not_delta()) for each in read)
+    return replace(record, declared_tables=tuple(dict.fromkeys(filter(None, locations))), lookups=tuple(lookups))
+
+
+def replay_verdict(
+    frame: DataFrame, writer: Writer, masked: Callable[[str], str], lookups: Iterable[tuple[str, bool]] = ()
+) -> ReplayVerdict:
+    """What the query allows, and the tables that it joins. `lookups` are those of its record."""
     session = frame.sparkSession
     joins = (
         TableRef(masked(path and location_of(session, "parquet", path, None)), table.versions is not None)
@@ -75,14 +101,15 @@ def replay_verdict(frame: DataFrame, writer: Writer, masked: Callable[[str], str
     sink = restorable_sink(session, writer)
     obstacle = "" if sink is None else sink.why_not_restorable()
     filters, is_stateful = filter_fingerprint(frame), has_state(jvm.analyzed(frame))
-    return ReplayVerdict(causes, tuple(dict.fromkeys(joins)), sink is not None, filters, obstacle, is_stateful)
+    static = tuple(dict.fromkeys([*joins, *(TableRef(*each) for each in lookups)]))
+    return ReplayVerdict(causes, static, sink is not None, filters, obstacle, is_stateful)
 
 
 def _stored_verdict(
     record: QueryRecord, frame: DataFrame, writer: Writer, masked: Callable[[str], str]
 ) -> dict[str, Any]:
     try:
-        return replay_verdict(frame, writer, masked).after(record.verdict).to_json()
+        return replay_verdict(frame, writer, masked, record.lookups).after(record.verdict).to_json()
     except CALL_ERRORS as error:
         # That must not keep the query from running. A repair asks again, and then fails.
         log.warning("cannot tell what a replay of the query would give", kind=type(error).__name__)

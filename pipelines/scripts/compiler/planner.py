@@ -373,7 +373,7 @@ class Planner:
         )
         if known is not None:
             record = replace(record, fresh_at_ms=known.fresh_at_ms, old_checkpoints=known.old_checkpoints)
-        return with_lineage(record, request.frame, writer, self._settings, masked)
+        return with_lineage(record, request.frame, writer, self._settings, masked, self._script)
 
     def _require_guarantee(self, query: str, level: str, reason: str) -> None:
         if self._script.require == EXACTLY_ONCE and level != EXACTLY_ONCE:

@@ -26,6 +26,9 @@ STATE, CHECKPOINT, EARLIEST, LATEST = "state", "checkpoint", "earliest", "latest
 # The fields of a `Script` that a deploy of the same code may change.
 BACKFILL_FIELDS = ("time_columns", "idempotent", "destinations")
 _FRESH_FIELDS = ("fresh_at_ms", "old_checkpoints")
+# The fields of a `Script` that name the tables of its functions. Only a replacement changes them.
+TABLE_FIELDS = ("written_tables", "read_tables")
+TablesByQuery = Mapping[str, tuple[str, ...]]
 # Sinks that write nothing outside the driver.
 HARMLESS_SINKS = ("console", "memory", "noop")
 
@@ -91,6 +94,9 @@ class QueryRecord:
     rewind_obstacle: why a query on Spark has no restore points. Empty if it has them.
     starts_afresh: its deploy has seen the script delete its Spark checkpoint, or make it with `tempfile`.
     replay: the JSON of its `verdict`. Empty before 0.8.0, until a driver has started the query.
+    declared_tables: the locations of the tables that `--writes` names for its function. They are among its `outputs`.
+    lookups: a `TableRef` for each table that `--reads` names. They are among the joins of its `verdict`.
+    seen_targets: all else that its function was seen to write in this revision, each with whether it could be declared.
 
     These have the facts that other fields give in words. Releases before 0.8.0 lack them, so read the properties.
     refs, location_refs, in_use_refs: the JSON of the `QueryRefs` for `sink` and `state`, `locations` and `in_use`.
@@ -137,6 +143,9 @@ class QueryRecord:
     write_refs: tuple[Mapping[str, str], ...] = field(default=(), hash=False)
     no_state: bool | None = None
     arrow_batches: bool | None = None
+    declared_tables: tuple[str, ...] = ()
+    lookups: tuple[tuple[str, bool], ...] = ()
+    seen_targets: tuple[tuple[str, bool], ...] = ()
 
     @property
     def verdict(self) -> ReplayVerdict | None:
@@ -280,6 +289,7 @@ class Script:
     removed_topics: by query, each topic that it no longer reads, with the topic's id and the time of its removal in ms.
         If the topic had a later timestamp by then, it is that instead.
     added_topics: by query, each topic that a replacement has added, with that revision and its time in ms.
+    written_tables, read_tables: by query, the paths and names that `--writes` and `--reads` give.
     """
 
     file: str
@@ -302,12 +312,14 @@ class Script:
     destinations: Mapping[str, str] = field(default_factory=dict, hash=False)
     removed_topics: Mapping[str, tuple[tuple[str, str, int], ...]] = field(default_factory=dict, hash=False)
     added_topics: Mapping[str, tuple[tuple[str, int, int], ...]] = field(default_factory=dict, hash=False)
+    written_tables: TablesByQuery = field(default_factory=dict, hash=False)
+    read_tables: TablesByQuery = field(default_factory=dict, hash=False)
 
     def to_json(self) -> dict[str, Any]:
         """The script as JSON, as the metastore returns it: with lists for tuples."""
         plain: dict[str, Any] = json.loads(json.dumps(asdict(self)))
         learned = ("time_zone", "first_checkpoints", "spark_version", "exports", "removed_topics", "added_topics")
-        for optional in ("cloning", *BACKFILL_FIELDS, *learned):
+        for optional in ("cloning", *BACKFILL_FIELDS, *TABLE_FIELDS, *learned):
             if not plain[optional]:
                 del plain[optional]
         for query in plain["queries"]:
@@ -327,6 +339,9 @@ class Script:
                 "location_refs",
                 "in_use_refs",
                 "write_refs",
+                "declared_tables",
+                "lookups",
+                "seen_targets",
             ):
                 if not query[optional]:
                     del query[optional]
@@ -355,9 +370,9 @@ class Request:
     that a revert has taken back.
 
     `directory` is the script's working directory; None for this process's. `entry` and `options` are as in a `Bundle`,
-    and `notices` are those about the launch line. `idempotent` and `destinations` are as in a `Script`; None keeps the
-    deployed ones. `remote` has the URL of each path that is still to be downloaded, and `contents` the files that are
-    not on disk at their paths: those that were downloaded, or renamed with `FILE#NAME`.
+    and `notices` are those about the launch line. `idempotent`, `destinations` and the tables are as in a `Script`; None
+    keeps the deployed ones. `remote` has the URL of each path that is still to be downloaded, and `contents` the files
+    that are not on disk at their paths: those that were downloaded, or renamed with `FILE#NAME`.
 
     `start_fresh` names the queries whose offsets and state a replacement discards.
     """
@@ -386,6 +401,8 @@ class Request:
     keeps_revert: bool = False
     remote: Mapping[Path, str] = field(default_factory=dict, repr=False)
     contents: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
+    written_tables: TablesByQuery | None = None
+    read_tables: TablesByQuery | None = None
 
 
 @dataclass(frozen=True)

@@ -68,6 +68,11 @@ def table_writers(rows: Iterable[PipelineDefinition], location: str) -> list[Dep
     return [each for each in deployed_queries(rows) if location in each.record.outputs]
 
 
+def other_writers(rows: Iterable[PipelineDefinition], location: str, query: str) -> str:
+    """The names of the `table_writers` besides this `pipeline.query`, as a list in words."""
+    return ", ".join(each.name for each in table_writers(rows, location) if each.name != query)
+
+
 def database_writers(rows: Iterable[PipelineDefinition]) -> Iterator[Appender]:
     """The JDBC writes that the `foreachBatch` functions of these pipelines were seen to make, and their SQL sinks."""
     for row in rows:

@@ -9,8 +9,9 @@ from pyspark.sql import SparkSession
 from pyspark.sql import types as T
 
 from pipelines.spark.hadoop import hadoop_conf
-from pipelines.tables.delta.log import delta_version
+from pipelines.tables.delta.log import NOTE_SETTING, delta_version
 from pipelines.tables.formats import format_named
+from pipelines.tables.owner import is_stamp
 from pipelines.tables.writer import Writer
 
 DELTA = "delta"
@@ -97,7 +98,8 @@ def _obstacles(session: SparkSession, schema: T.StructType, writer: Writer) -> I
         yield "of Delta's version"
     yield from (f"it has the option {name}" for name in sorted(writer.options.keys() - _OPTIONS))
     watched = _FILE_SETTINGS + _DELTA_SETTINGS * (kind == DELTA)
-    settings = [name for name in session.conf.getAll if name.startswith(watched) and name not in _KNOWN_SETTINGS]
+    known = _KNOWN_SETTINGS | ({NOTE_SETTING} if is_stamp(session.conf.get(NOTE_SETTING, None) or "") else set())
+    settings = [name for name in session.conf.getAll if name.startswith(watched) and name not in known]
     hadoop = hadoop_conf(session)
     settings += (f"parquet.{name}" for name in hadoop.getPropsWithPrefix("parquet."))
     yield from (f"{name} is set" for name in settings)

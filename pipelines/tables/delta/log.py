@@ -17,6 +17,8 @@ from pipelines.spark.scala import is_instance, java_class, option, sql_object, s
 from pipelines.tables.catalog import load_table
 
 _COMMITS_MAX = 1000
+# The setting from which a commit gets its `userMetadata`, unless the write has that option.
+NOTE_SETTING = "spark.databricks.delta.commitInfo.userMetadata"
 CATALOG_MANAGED = "the Delta table is catalog-managed, and Rollforward only appends to such a table"
 CATALOG_MANAGED_HINT = "correct its rows with SQL; `rollforward backfill --into` gives you the right ones"
 _NEEDS_NAME = "DELTA_PATH_BASED_ACCESS_TO_CATALOG_MANAGED_TABLE_BLOCKED"

@@ -1,8 +1,11 @@
 """Restores a Delta table: one commit gives it the data files of the marked version again.
 
 Delta's RESTORE command would also bring back that version's schema and properties, and could not be tied to the version
-that was checked for other writers. This commit leaves both and the writers' `txnVersion` as they are, and fails if anyone
-changes rows after the check. On S3 that takes a log store with conditional writes; see `warnings`.
+that was checked for other writers. This commit leaves both as they are, and fails if anyone changes rows after the check.
+On S3 that takes a log store with conditional writes; see `warnings`.
+
+A `txnVersion` that Rollforward or Spark has set stays too, because batch ids go on rising. One that a function has set
+may come from its rows, and would make Delta skip the replay. The commit takes that back to its value at the mark.
 """
 
 from __future__ import annotations
@@ -19,15 +22,14 @@ from pyspark.sql import functions as F
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.hadoop import Folder, in_parallel
 from pipelines.spark.java import called
-from pipelines.spark.scala import option, seq, sql_class
-from pipelines.tables.base import OTHER_IDENTITIES, Mark, not_restorable
-from pipelines.tables.delta.log import CATALOG_MANAGED, CATALOG_MANAGED_HINT, Commit, DeltaLog
-from pipelines.tables.owner import Owner
+from pipelines.spark.scala import option, seq, sql_class, sql_object
+from pipelines.tables.base import OTHER_IDENTITIES, OWN_STAMPS, Mark, not_restorable
+from pipelines.tables.delta.log import CATALOG_MANAGED, CATALOG_MANAGED_HINT, NOTE_SETTING, Commit, DeltaLog
+from pipelines.tables.owner import Owner, is_function_application, stamps_of
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
 
-_NOTE_SETTING = "spark.databricks.delta.commitInfo.userMetadata"
 # The only field in the mark of such a table.
 _IS_CATALOG_MANAGED = "is_catalog_managed"
 _SINGLE_DRIVER_STORE = "S3SingleDriverLogStore"
@@ -39,6 +41,8 @@ _CHANGE_FEED = (
     "the table's change feed gets the removed rows as deletions; after an OPTIMIZE, it also gets rows that stay, "
     "as deletions and insertions in one version"
 )
+_UNNAMED = "a commit names only its pipeline, which has a function that is not rewound"
+_UNNAMED_HINT = "rewind all its functions; a write names its query if it is made through the batch's `sparkSession`"
 _NOTHING = "no rows had to be removed"
 _LOG_CLEANED = "Delta has deleted that part of its log (delta.logRetentionDuration)"
 
@@ -85,15 +89,26 @@ class DeltaRestore:
         self._require_own_log(mark)
         now = self._log.snapshot()
         commits = self._commits_since(mark, now)
-        for version, commit in commits.items():
-            if _is_foreign(commit, mark, owner):
-                raise self._other_writer(version, commit)
+        self._require_own(commits, mark, owner)
         self._require_removable(now)
         self._files_to_add_back(mark, commits, now)
         return (
             "rows written after the point are removed by one commit, which keeps today's schema and properties; "
             "until VACUUM, the version before that commit still has them (VERSION AS OF)"
         )
+
+    def require_only_writer(self, mark: Mark, owner: str) -> None:
+        """The part of `check` that is about other writers. It runs no Spark job."""
+        self._require_own_log(mark)
+        self._require_own(self._commits_since(mark, self._log.snapshot()), mark, owner)
+
+    def _require_own(self, commits: Mapping[int, Commit], mark: Mark, owner: str) -> None:
+        for version, commit in commits.items():
+            if not _is_foreign(commit, mark, owner):
+                continue
+            if OWN_STAMPS in mark and commit.note == stamps_of(owner)[1]:
+                raise not_restorable(self._folder.url(), _UNNAMED, _UNNAMED_HINT, version=version)
+            raise self._other_writer(version, commit)
 
     def warnings(self) -> list[str]:
         store = self._log.java.store()
@@ -122,6 +137,7 @@ class DeltaRestore:
                 return _NOTHING
             self._require_removable(now)
             actions = self._actions(mark, commits, now, spared=self._foreign_appends(mark, owner, commits))
+            actions += self._lowered_versions(mark, commits)
             if not actions:
                 return _NOTHING
             operation = sql_class("delta.DeltaOperations$Restore")(option(mark["version"]), option())
@@ -165,6 +181,23 @@ class DeltaRestore:
         surplus = self._files_of(now, without=self._marked_snapshot(mark))
         removals = [file.removeWithTimestamp(now_ms(), True) for file in surplus if file.path() not in spared]
         return [*removals, *self._files_to_add_back(mark, commits, now)]
+
+    def _lowered_versions(self, mark: Mark, commits: Mapping[int, Commit]) -> list[Any]:
+        """The `txn` actions that take back the versions which a function has set itself."""
+        if OWN_STAMPS not in mark:
+            return []
+        stamped = (commit for commit in commits.values() if commit.note in mark[OWN_STAMPS])
+        applications = {each for commit in stamped for each in commit.applications if not is_function_application(each)}
+        then, actions = self._marked_snapshot(mark) if applications else None, []
+        for application in sorted(applications):
+            version = option() if then is None else then.transactions().get(application)
+            fields = {
+                "appId": application,
+                "version": version.get() if version.isDefined() else -1,
+                "lastUpdated": now_ms(),
+            }
+            actions.append(sql_object("delta.actions.Action").fromJson(json.dumps({"txn": fields})))
+        return actions
 
     def _marked_snapshot(self, mark: Mark) -> Any:
         """The snapshot of the marked version; None if there was no table."""
@@ -212,15 +245,15 @@ class DeltaRestore:
     def _with_note(self, note: str) -> Iterator[None]:
         """Give the block's commit this `userMetadata`. Delta takes it from the thread's active session."""
         conf = sql_class("SparkSession").active().conf()
-        before = conf.get(_NOTE_SETTING, None)
-        conf.set(_NOTE_SETTING, note)
+        before = conf.get(NOTE_SETTING, None)
+        conf.set(NOTE_SETTING, note)
         try:
             yield
         finally:
             if before is None:
-                conf.unset(_NOTE_SETTING)
+                conf.unset(NOTE_SETTING)
             else:
-                conf.set(_NOTE_SETTING, before)
+                conf.set(NOTE_SETTING, before)
 
     def _other_writer(self, version: int, commit: Commit) -> InvalidInput:
         return self._rejected("another writer has changed rows since then", version=version, operation=commit.operation)
@@ -231,7 +264,7 @@ class DeltaRestore:
 
 def _is_foreign(commit: Commit, mark: Mark, owner: str) -> bool:
     """Whether the commit changes rows, and is not the query's."""
-    query = Owner(owner, (mark["identity"], *mark.get(OTHER_IDENTITIES, ())))
+    query = Owner(owner, (mark["identity"], *mark.get(OTHER_IDENTITIES, ())), stamps=mark.get(OWN_STAMPS, ()))
     return commit.changes_rows and not query.wrote(commit.applications, commit.note)
 
 

@@ -7,6 +7,7 @@ from pipelines.tables.owner import identity_of
 from statestore import failpoints
 from tests.support.chains import Killed
 from tests.support.databases import MARIADB_DRIVER, MYSQL_DRIVER, POSTGRES_DRIVER, MariaDb, MySql, Postgres
+from tests.support.lakehouse import Lakehouse
 from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA_OPTIONS, delta_jars
 
@@ -21,6 +22,12 @@ def session(machine, tmp_path_factory):
         "spark.sql.warehouse.dir": str(tmp_path_factory.mktemp("tables")),
     }
     return start_script_session(machine, "sinks", tmp_path_factory.mktemp("spark"), jars, options)
+
+
+@pytest.fixture
+def lake(settings, session, tmp_path, unique):
+    with closing(Lakehouse(settings, session, tmp_path, unique)) as made:
+        yield made
 
 
 @pytest.fixture(scope="session")

@@ -148,8 +148,8 @@ def test_prose_and_code_are_counted_apart(tmp_path):
     assert (5, 3, 0) == (prose_words(written), code_lines(written), prose_words(generated))
 
 
-def test_the_manual_has_under_94_000_words_of_prose():
-    assert sum(map(prose_words, PAGES)) < 94_000
+def test_the_manual_has_under_96_000_words_of_prose():
+    assert sum(map(prose_words, PAGES)) < 96_000
 
 
 def test_the_guides_have_at_least_60_lines_of_code_or_output_per_1_000_words():

@@ -129,7 +129,7 @@ def test_the_next_revision_takes_the_point_that_a_kill_or_an_outage_has_prevente
     job.send("1")
     failpoints.arm(tmp_path / "points", *failpoints.SPARK_POINT_POINTS)
     job.run()
-    assert job.points is None
+    assert [] == job.points.entries()
     job.replace()
     job.send("2")
     job.run(BUG)

@@ -1,0 +1,100 @@
+"""Decides what a rewind does to the tables that `--writes` declares for a query's function."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from ops.actions.rewind_sinks import require_unread
+from ops.actions.script_process import ScriptProcess
+from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, TablePlan
+from pipelines.metastore.function_tables import targets_since
+from pipelines.metastore.pipeline_body import PipelineBody
+from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.scripts.deployment.definition import QueryRecord, Script
+from pipelines.scripts.deployment.lineage import definitions_with, other_writers, possible_queries
+from pipelines.tables.base import OWN_STAMPS, TABLES, Mark
+from pipelines.tables.owner import stamps_of
+from statestore.errors import InvalidInput
+from statestore.snapshots.points import RestorePoint
+
+RESTORED = "its declared tables are restored"
+_PROMISE = (
+    "--writes promises that the function changes nothing else, keeps no other state, and gives the same tables "
+    "whenever it runs and however its input is cut into batches"
+)
+
+
+def declared_since(body: PipelineBody, record: QueryRecord, point: RestorePoint) -> list[str]:
+    """The locations that any revision since the point has declared. `record` is that of the code that will replay.
+
+    There are none if neither that code nor the deployed one declares any. Raises `InvalidInput` for another target.
+    """
+    deployed = (each for each in Script.from_json(body["script"]).queries if each.name == record.name)
+    is_plain_mark = point.sink is not None and TABLES not in point.sink
+    if is_plain_mark or not any(each.declared_tables for each in (record, *deployed)):
+        return []
+    targets = targets_since(body, record.name, point.revision)
+    declared = list(dict.fromkeys([*record.declared_tables, *targets.declared]))
+    if undeclared := [each for each in targets.undeclared if each not in declared]:
+        raise InvalidInput(
+            "the function has written to a target that is not declared",
+            query=record.name,
+            targets=", ".join(undeclared),
+            hint="add each Delta table to --writes with `deploy --replace`; "
+            "otherwise remove the declaration with --writes '', and rewind with --allow-repeats",
+        )
+    return declared
+
+
+def check_tables(
+    script: ScriptProcess,
+    registry: Registry,
+    point: RestorePoint,
+    declared: Sequence[str],
+    rewound: Collection[str],
+    unrestored: SinkPlan,
+) -> SinkPlan:
+    """The plan for a function's `declared` tables. It changes nothing, and raises `InvalidInput` if one cannot go back.
+
+    rewound: the queries of its pipeline that the rewind takes.
+    unrestored: the plan if the point has no marks.
+    """
+    # Imported late, because it loads Spark.
+    from pipelines.admin.rewind_sink import check_table
+
+    row, query = script.row, point.query
+    marks = _marks_by_location(point.sink, declared)
+    if not any(marks.values()):
+        warning = f"the point has no mark of {', '.join(declared)}, so nothing is restored"
+        return replace(unrestored, warnings=(warning, *unrestored.warnings))
+    own = {name: value for name, value in point.sink.items() if name != TABLES}
+    own[OWN_STAMPS] = _own_stamps(row, query, rewound)
+    tables, warnings = [], [_PROMISE]
+    for location, mark in marks.items():
+        if mark is None:
+            tables.append(TablePlan(location))
+            continue
+        if others := other_writers(definitions_with(registry, row), location, f"{row.name}.{query}"):
+            hint = "give each query a table of its own"
+            raise InvalidInput(
+                "another query writes a declared table", query=query, table=location, writers=others, hint=hint
+            )
+        text, found = script.call(query, check_table, mark | own)
+        require_unread(script, registry, query, location, mark | own)
+        tables.append(TablePlan(location, text, mark | own))
+        warnings += found
+    return SinkPlan(Effect.REMOVED, unrestored.sink, RESTORED, tuple(dict.fromkeys(warnings)), tables=tuple(tables))
+
+
+def _marks_by_location(sink: Mark | None, declared: Sequence[str]) -> dict[str, dict[str, Any] | None]:
+    marks: Mapping[str, dict[str, Any]] = {each["location"]: each for each in sink[TABLES]} if sink else {}
+    return {location: marks.get(location) for location in declared}
+
+
+def _own_stamps(row: PipelineDefinition, query: str, rewound: Collection[str]) -> list[str]:
+    """The pipeline's stamp counts only if no other function, which stays as it is, can have made such a commit."""
+    functions = (each.name for each in possible_queries(row) if each.declared.sink.is_batch_function)
+    own, of_pipeline = stamps_of(f"{row.name}/{query}")
+    return [own, of_pipeline] if all(name in rewound for name in functions) else [own]

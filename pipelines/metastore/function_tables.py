@@ -1,0 +1,50 @@
+"""Which tables the revisions of a `foreachBatch` function have declared, and what else it was seen to write.
+
+A rewind may cross more revisions than the history keeps, so each replacement adds to a summary in the definition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from pipelines.metastore.pipeline_body import EarlierTables, PipelineBody, revision_of
+
+# A function may write to a new folder in every batch.
+_SEEN_KEPT = 100
+
+
+class FunctionTargets(NamedTuple):
+    """The locations of a function's declared tables, and its other targets."""
+
+    declared: list[str]
+    undeclared: list[str]
+
+
+def targets_since(body: PipelineBody, query: str, revision: int) -> FunctionTargets:
+    """The targets of a script's query in this revision and all later ones."""
+    tables = _summary(body, query)
+    declared = [location for location, last in tables["declared"].items() if last >= revision]
+    seen = (target for target, last in tables["seen"].items() if last >= revision)
+    return FunctionTargets(declared, [target for target in seen if target not in declared])
+
+
+def earlier_tables(old: PipelineBody) -> dict[str, EarlierTables]:
+    """By query, what the definition that replaces `old` keeps."""
+    names = [*old.get("earlier_tables", ()), *(each["name"] for each in old["script"]["queries"])]
+    summaries = {name: _summary(old, name) for name in names}
+    return {name: each for name, each in summaries.items() if each["declared"] or each["seen"]}
+
+
+def _summary(body: PipelineBody, query: str) -> EarlierTables:
+    before = body.get("earlier_tables", {}).get(query, EarlierTables(declared={}, seen={}))
+    records = {each["name"]: each for each in body["script"]["queries"]}
+    record, revision = records.get(query, {}), revision_of(body)
+    seen = before["seen"] | {target: revision for target, _ in record.get("seen_targets", ())}
+    declared = before["declared"] | dict.fromkeys(record.get("declared_tables", ()), revision)
+    return EarlierTables(declared=declared, seen=_newest(seen))
+
+
+def _newest(seen: Mapping[str, int]) -> dict[str, int]:
+    """Those that are kept rule out every rewind that the others would."""
+    return dict(sorted(seen.items(), key=lambda each: each[1])[-_SEEN_KEPT:])

@@ -1,0 +1,56 @@
+"""Checks `--writes` and `--reads` against the queries that a deploy has found."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from pyspark.sql import SparkSession
+
+from pipelines.plan.query_lookup import find_query
+from pipelines.scripts.deployment.declared_tables import READS, WRITES, tables_of, writes_advice
+from pipelines.scripts.deployment.definition import TABLE_FIELDS, QueryRecord, Script
+from pipelines.tables.declared import DeclaredTable
+from statestore.errors import InvalidInput
+
+
+def require_same_tables(deployed: Script, script: Script) -> None:
+    """For a deploy without `--replace`. Raises `InvalidInput` if it declares other tables."""
+    if any(getattr(deployed, name) != getattr(script, name) for name in TABLE_FIELDS):
+        raise InvalidInput(
+            f"the pipeline is deployed with other {WRITES} or {READS}", hint="use --replace to change them"
+        )
+
+
+def require_declarable(
+    session: SparkSession, script: Script, record: QueryRecord, earlier: Sequence[QueryRecord]
+) -> None:
+    """Raise `InvalidInput` unless a rewind can restore what is declared for a query. The script has started the `earlier`."""
+    names = {each.name: each.query_name for each in (*earlier, record)}
+    for option, declared in ((WRITES, script.written_tables), (READS, script.read_tables)):
+        if not record.declared.sink.is_batch_function and any(
+            find_query(each, names) == record.name for each in declared
+        ):
+            hint = f"a plain sink needs no declaration; {option} '' removes those of an earlier deploy"
+            raise InvalidInput(f"{option} names a query without a foreachBatch function", query=record.name, hint=hint)
+    for given in tables_of(script.written_tables, record, earlier):
+        if reason := DeclaredTable(session, given).why_not_restorable():
+            hint = "a path needs a slash, as in ./orders"
+            raise InvalidInput(
+                f"{WRITES} takes only Delta tables that a rewind can restore", table=given, reason=reason, hint=hint
+            )
+    for other in earlier:
+        for own, others in ((record.declared_tables, other.outputs), (record.outputs, other.declared_tables)):
+            if other.name != record.name and (shared := sorted(set(own) & set(others))):
+                queries = f"{other.name}, {record.name}"
+                raise InvalidInput(f"two queries write a table that {WRITES} names", table=shared[0], queries=queries)
+
+
+def table_notices(record: QueryRecord, deployed: Script | None) -> Iterator[str]:
+    """What a deploy says of a query's new declarations, and of those that it lacks."""
+    before = next((each for each in deployed.queries if each.name == record.name), None) if deployed else None
+    if before is None:
+        return
+    if added := [each for each in record.declared_tables if each not in before.declared_tables]:
+        yield f"a rewind of {record.name} can restore {', '.join(added)} only to points from now on"
+    if advice := writes_advice(record.name, record.declared_tables, before.seen_targets):
+        yield advice[0].lower() + advice[1:].removesuffix(".")

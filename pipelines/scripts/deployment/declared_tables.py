@@ -1,0 +1,58 @@
+"""The tables that `--writes` and `--reads` declare for `foreachBatch` functions, as the user names them."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from pipelines.config.masking import without_secrets
+from pipelines.plan.query_lookup import find_query
+from pipelines.scripts.deployment.definition import QueryRecord, Request, TablesByQuery
+from statestore.errors import InvalidInput
+
+WRITES, READS = "--writes", "--reads"
+# Each one is marked after every call.
+TABLES_MAX = 50
+_UNSEEN = "Writes that do not go through Spark cannot be seen."
+
+
+def with_tables(request: Request, writes: Sequence[str] | None, reads: Sequence[str] | None) -> Request:
+    """The request with the values of both options; None for one that was not given. Raises `InvalidInput`."""
+    written = None if writes is None else _parsed(WRITES, writes)
+    return replace(request, written_tables=written, read_tables=None if reads is None else _parsed(READS, reads))
+
+
+def _parsed(option: str, values: Sequence[str]) -> TablesByQuery:
+    found: dict[str, set[str]] = {}
+    for given in filter(None, values):
+        query, _, listed = given.partition("=")
+        tables = [each.strip() for each in listed.split(",")]
+        if given != without_secrets(given):
+            raise InvalidInput(f"{option} takes no credentials", hint="give them in the script's Spark settings")
+        if not all((query.strip(), *tables)):
+            raise InvalidInput(f"{option} takes QUERY=TABLE[,TABLE]", given=given[:100])
+        found.setdefault(query.strip().lower(), set()).update(tables)
+    if any(len(tables) > TABLES_MAX for tables in found.values()):
+        raise InvalidInput(f"{option} takes at most {TABLES_MAX} tables for a query")
+    return {query: tuple(sorted(found[query])) for query in sorted(found)}
+
+
+def tables_of(declared: Mapping[str, Sequence[str]], record: QueryRecord, others: Iterable[QueryRecord]) -> list[str]:
+    """What is declared for a query, under either of its names. `others` are the queries of its script."""
+    if not record.declared.sink.is_batch_function:
+        return []
+    names = {each.name: each.query_name for each in (*others, record)}
+    own = (tables for given, tables in declared.items() if find_query(given, names) == record.name)
+    return list(dict.fromkeys(table for tables in own for table in tables))
+
+
+def writes_advice(query: str, declared: Sequence[str], seen: Sequence[Sequence[object]]) -> str:
+    """What to declare for a function, given these fields of its record; empty if it has written nothing undeclared."""
+    undeclared = {str(target): is_restorable for target, is_restorable in seen if target not in declared}
+    if not undeclared:
+        return ""
+    if others := [target for target, is_restorable in undeclared.items() if not is_restorable]:
+        return f"A rewind cannot undo the function of {query}: it writes to {', '.join(others)}, and only Delta tables are restored."
+    line = shlex.quote(f"{query}={','.join([*declared, *undeclared])}")
+    return f"To let a rewind restore the tables of {query}, deploy with `--replace {WRITES} {line}`. {_UNSEEN}"

@@ -1,0 +1,90 @@
+// The listener of `commands.py`. Janino compiles it, and knows neither generics nor lambdas.
+
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.Iterator;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+import org.apache.spark.SparkContext;
+import org.apache.spark.scheduler.SparkListener;
+import org.apache.spark.scheduler.SparkListenerEvent;
+import org.apache.spark.sql.catalyst.plans.logical.Command;
+import org.apache.spark.sql.execution.ui.SparkListenerSQLExecutionEnd;
+import org.apache.spark.sql.execution.ui.SparkListenerSQLExecutionStart;
+
+// Posted twice, so that the listener sees its start and its end in order with Spark's events.
+public class Window implements SparkListenerEvent {
+    public final String tag;
+    public final List tagged = new ArrayList();
+    public final List unattributed = new ArrayList();
+    public final CountDownLatch closed = new CountDownLatch(1);
+
+    public Window(String tag) {
+        this.tag = tag;
+    }
+
+    public List commands(boolean isTagged) {
+        return isTagged ? tagged : unattributed;
+    }
+
+    public boolean logEvent() {
+        return false;
+    }
+}
+
+public class CommandListener extends SparkListener {
+    private final SparkContext context;
+    private final String ignoredTag;
+    private final List windows = new ArrayList();
+    // For each running execution, the lists that are to get its command.
+    private final Map running = new HashMap();
+
+    public CommandListener(SparkContext context, String ignoredTag) {
+        this.context = context;
+        this.ignoredTag = ignoredTag;
+        context.listenerBus().addToQueue(this, "rollforwardCommands");
+    }
+
+    public Window open(String tag) {
+        Window window = new Window(tag);
+        context.listenerBus().post(window);
+        return window;
+    }
+
+    public boolean close(Window window, int timeoutSeconds) throws InterruptedException {
+        context.listenerBus().post(window);
+        return window.closed.await((long) timeoutSeconds, TimeUnit.SECONDS);
+    }
+
+    public void onOtherEvent(SparkListenerEvent event) {
+        if (event instanceof Window) {
+            if (windows.remove(event)) ((Window) event).closed.countDown();
+            else windows.add(event);
+        } else if (event instanceof SparkListenerSQLExecutionStart) {
+            started((SparkListenerSQLExecutionStart) event);
+        } else if (event instanceof SparkListenerSQLExecutionEnd) {
+            ended((SparkListenerSQLExecutionEnd) event);
+        }
+    }
+
+    private void started(SparkListenerSQLExecutionStart start) {
+        if (start.jobTags().contains(ignoredTag)) return;
+        List tagged = new ArrayList();
+        List unattributed = new ArrayList();
+        for (Iterator each = windows.iterator(); each.hasNext();) {
+            Window window = (Window) each.next();
+            if (start.jobTags().contains(window.tag)) tagged.add(window.tagged);
+            else if (start.jobGroupId().isEmpty()) unattributed.add(window.unattributed);
+        }
+        List lists = tagged.isEmpty() ? unattributed : tagged;
+        if (!lists.isEmpty()) running.put(Long.valueOf(start.executionId()), lists);
+    }
+
+    private void ended(SparkListenerSQLExecutionEnd end) {
+        List lists = (List) running.remove(Long.valueOf(end.executionId()));
+        if (lists == null || end.qe() == null || !(end.qe().logical() instanceof Command)) return;
+        for (Iterator each = lists.iterator(); each.hasNext();) ((List) each.next()).add(end.qe().logical());
+    }
+}

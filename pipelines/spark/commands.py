@@ -1,0 +1,72 @@
+"""Lists the commands that Spark runs during a block of code, such as MERGE and INSERT, whichever API has made them.
+
+A `SparkListener` collects them in the JVM. A job tag shows those of the block's own thread. A thread that the block starts
+in Python inherits no tag, so all commands without a job group are listed too: those of streaming queries have one.
+"""
+
+from __future__ import annotations
+
+import threading
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.resources import files
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from pyspark import SparkContext
+from pyspark.sql import SparkSession
+
+from pipelines.spark.java import is_stopped
+from pipelines.spark.scala import compiled_instance
+
+_SOURCE = files(__package__).joinpath("commands.java").read_text(encoding="utf-8")
+_IGNORED = "rollforward-own-write"
+_TIMEOUT_S = 60
+_listeners: WeakKeyDictionary[SparkContext, Any] = WeakKeyDictionary()
+_creating = threading.Lock()
+
+
+class Commands(NamedTuple):
+    """Catalyst's plans of the commands of the block's thread, and of those that any other may have run for it."""
+
+    own: list[Any]
+    unattributed: list[Any]
+
+
+class CommandWindow:
+    """Collects commands from now on. The same thread must call `close`."""
+
+    def __init__(self, session: SparkSession) -> None:
+        self._session, self._tag = session, f"rollforward-call-{uuid.uuid4().hex}"
+        self._listener = _listener(session.sparkContext)
+        self._window = self._listener.open(self._tag)
+        session.sparkContext.addJobTag(self._tag)
+
+    def close(self) -> Commands | None:
+        """The commands that have ended, also with an error; None if Spark has not delivered its events."""
+        if is_stopped(self._session):
+            return None
+        self._session.sparkContext.removeJobTag(self._tag)
+        if not self._listener.close(self._window, _TIMEOUT_S):
+            return None
+        return Commands(*(list(self._window.commands(is_tagged)) for is_tagged in (True, False)))
+
+
+@contextmanager
+def unlisted(session: SparkSession) -> Iterator[None]:
+    """Within the block, no window lists this thread's commands."""
+    context = session.sparkContext
+    context.addJobTag(_IGNORED)
+    try:
+        yield
+    finally:
+        if not is_stopped(session):
+            context.removeJobTag(_IGNORED)
+
+
+def _listener(context: SparkContext) -> Any:
+    with _creating:
+        if context not in _listeners:
+            _listeners[context] = compiled_instance(_SOURCE, "CommandListener", context._jsc.sc(), _IGNORED)
+        return _listeners[context]
