@@ -221,6 +221,9 @@ PIPELINE_REWIND_POINTS = (
 )
 # With declared tables: in a driver after a call of the function, and in a rewind after each table.
 FUNCTION_TABLE_POINTS = ("function.before-marks", "rewind.table-restored")
+# For a query that streams from a restored table: in the rewind, and in the order of its next start.
+READER_POINTS = ("rewind.reader-held",)
+GAP_POINTS = ("gap.held", "gap.planned", "gap.without-metadata", "gap.caught-up", "gap.in-jump", "gap.passed")
 # For a query on Spark: in its driver, and in the order of its rewind. The rename is that of each file of the checkpoint.
 SPARK_POINT_POINTS = ("spark-point.before-put",)
 # With state: while a point copies it, and while a rewind or a start writes it.
@@ -370,6 +373,8 @@ ALL_POINTS = (
     *SPARK_REWIND_POINTS,
     *PIPELINE_REWIND_POINTS,
     *FUNCTION_TABLE_POINTS,
+    *READER_POINTS,
+    *GAP_POINTS,
     *ROLLBACK_POINTS,
     *METASTORE_POINTS,
     *CHECKPOINT_POINTS,

@@ -194,6 +194,7 @@ class Client:
         allow_repeats: bool = False,
         queries: Sequence[str] = (),
         allow_differences: Sequence[str] = (),
+        downstream: bool = False,
         dry_run: bool = False,
         previewed_revision: int | None = None,
         key: str = "",
@@ -206,7 +207,12 @@ class Client:
         target = {"at": at and at.isoformat(), "before_revision": before_revision}
         request = {"kind": "rewind", **target, "revert": revert, "allow_repeats": allow_repeats, "dry_run": dry_run}
         # A server before 0.8.0 rejects these fields.
-        named = {"queries": queries, "allow_differences": allow_differences, "previewed_revision": previewed_revision}
+        named = {
+            "queries": queries,
+            "allow_differences": allow_differences,
+            "previewed_revision": previewed_revision,
+            "downstream": downstream,
+        }
         return self.begin(pipeline, request | {name: each for name, each in named.items() if each}, key=key, wait=wait)
 
     def revert(

@@ -2,24 +2,58 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.scripts.deployment.lineage import definitions_with, spark_readers, stream_readers
+from pipelines.plan.refs import overlaps
+from pipelines.scripts.deployment.lineage import (
+    DeployedQuery,
+    definitions_with,
+    downstream_readers,
+    spark_readers,
+    stream_readers,
+)
 from statestore.errors import InvalidInput
 
+DROP_READERS = "drop these queries, rewind, and deploy them with new checkpoints and empty sinks"
 
-def require_no_stream(registry: Registry, row: PipelineDefinition, query: str, location: str) -> None:
-    """Raise `InvalidInput` if a query streams from the sink of `query` at `location`, or from a part of it."""
-    if readers := ", ".join(each.name for each in stream_readers(definitions_with(registry, row), location)):
-        raise InvalidInput(
-            "other queries stream from the sink, and would fail at the removal or read its rows twice",
-            query=query,
-            sink=location,
-            readers=readers,
-            hint="drop these queries, rewind, and deploy them with new checkpoints and empty sinks",
-        )
+
+def require_no_stream(
+    registry: Registry, row: PipelineDefinition, query: str, location: str, taken: Collection[str] = ()
+) -> None:
+    """Raise `InvalidInput` if a query streams from the sink of `query` at `location`, or from a part of it.
+
+    taken: the readers, each as `pipeline.query`, that the rewind takes along.
+    """
+    rows = definitions_with(registry, row)
+    if not (direct := [each for each in stream_readers(rows, location) if each.name not in taken]):
+        return
+    readers = ", ".join(each.name for each in downstream_readers(rows, [location]) if each.name not in taken)
+    if obstacle := next(filter(None, (why_not_taken(each, location) for each in direct)), ""):
+        hint = f"{obstacle}; {DROP_READERS}"
+    elif taken:
+        hint = "they were deployed after the rewind was planned, or read a table that is no longer declared; drop them"
+    else:
+        hint = "add --downstream to rewind them too"
+    raise InvalidInput(
+        "other queries stream from the sink, and would fail at the removal or read its rows twice",
+        query=query,
+        sink=location,
+        readers=readers,
+        hint=hint,
+    )
+
+
+def why_not_taken(reader: DeployedQuery, location: str) -> str:
+    """Why `--downstream` cannot take this reader of a location along, as far as its record shows; empty if it can."""
+    streams = (reader.record.verdict and reader.record.verdict.streams) or ()
+    if any(overlaps(each.location, location) and each != (location, True) for each in streams if each.location):
+        return f"{reader.name} reads it through a file source, and only a Delta source can pass over removed rows"
+    if reader.record.rewind_obstacle:
+        return f"{reader.name} cannot be rewound, because {reader.record.rewind_obstacle}"
+    return ""
 
 
 def with_spark_readers(registry: Registry, row: PipelineDefinition, plan: SinkPlan, topic: str) -> SinkPlan:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from ops.actions.rewind_readers import require_no_stream
@@ -17,7 +17,7 @@ from pipelines.scripts.deployment.definition import QueryRecord, Script
 from pipelines.scripts.deployment.lineage import definitions_with, stream_readers
 from pipelines.tables.base import Mark
 
-_OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
+OUTSIDE_STREAMS = "a job outside Rollforward that streams from this sink fails at the removal, or gets the rows twice"
 
 
 def check_sink(
@@ -28,11 +28,13 @@ def check_sink(
     *,
     stages: Sequence[Stage] = (),
     history: FunctionHistory | None = None,
+    taken: Collection[str] = (),
 ) -> SinkPlan:
     """The plan for a query's sink, given its mark at the point. It changes nothing.
 
     stages: the query's, if it runs on the engine.
     history: that of its function, from the current definition. Without it, only the script's own record counts.
+    taken: the queries, each as `pipeline.query`, that may stream from the sink, because the rewind takes them along.
 
     Raises `InvalidInput` if the sink's rows would have to be removed, and cannot be.
     """
@@ -56,18 +58,22 @@ def check_sink(
         changed = f"the sink has changed: at the point the query appended to {mark['url']}, which is left as it is"
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
     location, text, warnings = checked
-    require_unread(script, registry, query, location, mark)
-    return SinkPlan(Effect.REMOVED, unrestored.sink, text, (_OUTSIDE_STREAMS, *warnings))
+    require_unread(script, registry, query, location, mark, taken)
+    return SinkPlan(Effect.REMOVED, unrestored.sink, text, (OUTSIDE_STREAMS, *warnings))
 
 
-def require_unread(script: ScriptProcess, registry: Registry, query: str, location: str, mark: Mark) -> None:
-    """Raise `InvalidInput` if a query streams from a sink from which rows have to be removed."""
+def require_unread(
+    script: ScriptProcess, registry: Registry, query: str, location: str, mark: Mark, taken: Collection[str]
+) -> None:
+    """Raise `InvalidInput` if a query that is not `taken` streams from a sink from which rows have to be removed."""
     from pipelines.admin.rewind_sink import has_changed_since
 
     # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
-    has_readers = bool(stream_readers(definitions_with(registry, script.row), location))
+    has_readers = any(
+        each.name not in taken for each in stream_readers(definitions_with(registry, script.row), location)
+    )
     if has_readers and script.call(query, has_changed_since, mark):
-        require_no_stream(registry, script.row, query, location)
+        require_no_stream(registry, script.row, query, location, taken)
 
 
 def plain_sink_plan(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
-from ops.actions.rewind_sinks import require_unread
+from ops.actions.rewind_sinks import OUTSIDE_STREAMS, require_unread
 from ops.actions.script_process import ScriptProcess
 from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, TablePlan
 from pipelines.metastore.function_tables import targets_since
@@ -24,6 +24,13 @@ _PROMISE = (
     "--writes promises that the function changes nothing else, keeps no other state, and gives the same tables "
     "whenever it runs and however its input is cut into batches"
 )
+
+
+class Scope(NamedTuple):
+    """The `queries` that a rewind takes, and those that it takes as `readers`, each as `pipeline.query`."""
+
+    queries: Collection[str] = ()
+    readers: Collection[str] = ()
 
 
 def declared_since(body: PipelineBody, record: QueryRecord, point: RestorePoint) -> list[str]:
@@ -53,12 +60,11 @@ def check_tables(
     registry: Registry,
     point: RestorePoint,
     declared: Sequence[str],
-    rewound: Collection[str],
+    scope: Scope,
     unrestored: SinkPlan,
 ) -> SinkPlan:
     """The plan for a function's `declared` tables. It changes nothing, and raises `InvalidInput` if one cannot go back.
 
-    rewound: the queries of its pipeline that the rewind takes.
     unrestored: the plan if the point has no marks.
     """
     # Imported late, because it loads Spark.
@@ -70,8 +76,8 @@ def check_tables(
         warning = f"the point has no mark of {', '.join(declared)}, so nothing is restored"
         return replace(unrestored, warnings=(warning, *unrestored.warnings))
     own = {name: value for name, value in point.sink.items() if name != TABLES}
-    own[OWN_STAMPS] = _own_stamps(row, query, rewound)
-    tables, warnings = [], [_PROMISE]
+    own[OWN_STAMPS] = _own_stamps(row, query, scope.queries)
+    tables, warnings = [], [_PROMISE, OUTSIDE_STREAMS]
     for location, mark in marks.items():
         if mark is None:
             tables.append(TablePlan(location))
@@ -82,7 +88,7 @@ def check_tables(
                 "another query writes a declared table", query=query, table=location, writers=others, hint=hint
             )
         text, found = script.call(query, check_table, mark | own)
-        require_unread(script, registry, query, location, mark | own)
+        require_unread(script, registry, query, location, mark | own, scope.readers)
         tables.append(TablePlan(location, text, mark | own))
         warnings += found
     return SinkPlan(Effect.REMOVED, unrestored.sink, RESTORED, tuple(dict.fromkeys(warnings)), tables=tuple(tables))
@@ -97,4 +103,4 @@ def _own_stamps(row: PipelineDefinition, query: str, rewound: Collection[str]) -
     """The pipeline's stamp counts only if no other function, which stays as it is, can have made such a commit."""
     functions = (each.name for each in possible_queries(row) if each.declared.sink.is_batch_function)
     own, of_pipeline = stamps_of(f"{row.name}/{query}")
-    return [own, of_pipeline] if all(name in rewound for name in functions) else [own]
+    return [own, of_pipeline] if all(f"{row.name}.{name}" in rewound for name in functions) else [own]

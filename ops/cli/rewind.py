@@ -60,18 +60,28 @@ def rewind(
             help="Accept that this query can lose rows or get others, as the plan says. Repeat it for several.",
         ),
     ] = None,
+    downstream: Annotated[
+        bool,
+        typer.Option("--downstream", help="Also rewind the queries that stream from its Delta tables, and so on down."),
+    ] = False,
 ) -> None:
     """Take a pipeline back to a restore point, so that it processes its input again from there.
 
     Use it when everything since a known time is wrong. State and offsets go back to that point. Delta appends and files
-    are removed, and SQL tables are corrected. Other sinks get the later rows again.
+    are removed, the tables of `deploy --writes` are restored, and SQL tables are corrected. Other sinks get the later rows again.
 
     It stops the pipeline, and starts it again if it was running. It keeps the deployed code, so fix or revert that first.
     """
     from ops.undo.plan import Request
 
     request = Request(
-        time_ms(at), before_revision, revert, allow_repeats, tuple(queries or ()), tuple(allow_differences or ())
+        time_ms(at),
+        before_revision,
+        revert,
+        allow_repeats,
+        tuple(queries or ()),
+        tuple(allow_differences or ()),
+        downstream,
     )
     if json and not (yes or dry_run):
         raise typer.BadParameter("--json cannot ask for confirmation; add --yes")
@@ -113,7 +123,7 @@ def _rewind(pipeline: str, request: Request, *, yes: bool, json: bool) -> None:
         plan = _preview(pipeline, request)
         say("\n".join(plan.lines()))
         plan.require_accepted()
-        confirm(f"Rewind {pipeline}?")
+        confirm(f"Rewind {', '.join(each.pipeline for each in plan.parts)}?")
         previewed = plan.revision
     with working(pipeline, f"Rewinding {pipeline}", lambda reload: dagster.append(reload.text)) as work:
         result = Rewind(request).run(work, previewed)

@@ -62,6 +62,7 @@ class RewindConfig(ConfirmedConfig):
     allow_differences: list[str] = Field(
         default=[], description="Accept that these queries, each as [PIPELINE.]QUERY, can lose rows or get others."
     )
+    downstream: bool = Field(default=False, description="Also rewind the queries that stream from its Delta tables.")
 
 
 @dg.op(name=REVERT_OP, description="Gives a pipeline an earlier revision's code, and keeps its offsets and state.")
@@ -93,7 +94,9 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
     with _working(context, config) as work:
         row = work.definition()
         target = _time_ms(config.at), config.before_revision or None, config.revert
-        request = Request(*target, config.allow_repeats, tuple(config.queries), tuple(config.allow_differences))
+        request = Request(
+            *target, config.allow_repeats, tuple(config.queries), tuple(config.allow_differences), config.downstream
+        )
         if not request.has_target and row.rewind is None:
             raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
         if not config.confirm:

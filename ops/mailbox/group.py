@@ -117,6 +117,12 @@ def changing(registry: Registry, name: str) -> Iterator[tuple[Session, AgentGrou
         session.flush()
 
 
+def assigned_agent(registry: Registry, pipeline: str) -> str:
+    """The pipeline's agent, in any group; empty if it has none."""
+    with reading(registry.engine) as session:
+        return session.scalar(select(AssignmentRow.agent).where(AssignmentRow.pipeline == pipeline)) or ""
+
+
 def _read(session: Session, name: str) -> AgentGroup:
     members = read_agents(session, AgentRow.group_name == name)
     assigned = session.scalars(select(AssignmentRow).where(AssignmentRow.agent.in_(members))).all()

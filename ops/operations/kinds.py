@@ -163,6 +163,7 @@ class RewindIn(OperationIn):
     allow_repeats: bool = False
     queries: list[str] = Field([], description="Rewind only these queries. Empty for all.")
     allow_differences: list[str] = Field([], description="Queries that may lose rows, each as `[PIPELINE.]QUERY`.")
+    downstream: bool = Field(False, description="Also rewind the queries that stream from its Delta tables.")
     dry_run: bool = False
     previewed_revision: int | None = Field(None, ge=1, description=_PREVIEWED)
 
@@ -176,7 +177,7 @@ class RewindIn(OperationIn):
 
     def _request(self) -> Request:
         target = None if self.at is None else _ms(self.at), self.before_revision, self.revert
-        return Request(*target, self.allow_repeats, tuple(self.queries), tuple(self.allow_differences))
+        return Request(*target, self.allow_repeats, tuple(self.queries), tuple(self.allow_differences), self.downstream)
 
 
 class RevertIn(OperationIn):

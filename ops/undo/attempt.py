@@ -7,7 +7,7 @@ the first then fails before its next step.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from fcntl import LOCK_EX, LOCK_NB, flock
 from typing import Any
@@ -49,9 +49,10 @@ class Attempt:
         self._request_id = request_id
         self._id = uuid.uuid4().hex
 
-    def begin(self, request: Request) -> None:
-        """Mark the pipeline as stopped, and keep it so."""
-        self._step(BEGIN, request=request.to_json(), revision=self._row.revision, follows=self._row.rewind)
+    def begin(self, request: Request, downstream: Iterable[PipelineDefinition] = ()) -> None:
+        """Mark the pipeline and those `downstream` as stopped, and keep them so."""
+        checked = {"revision": self._row.revision, "downstream": {each.name: each.revision for each in downstream}}
+        self._step(BEGIN, request=request.to_json(), follows=self._row.rewind, **checked)
 
     def store(self, plan: RewindPlan) -> None:
         """Store the plan, which every later attempt then follows."""
@@ -65,7 +66,7 @@ class Attempt:
         return row
 
     def end(self) -> None:
-        """Release the pipeline, and mark it as running if it was."""
+        """Release the pipelines, and mark those as running that were."""
         self._step(END)
 
     def give_up(self) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import starmap
 from typing import Any
 
+from ops.actions.rewind_readers import why_not_taken
 from ops.actions.rewind_sinks import plain_sink_plan
 from ops.actions.rewind_sql_sinks import sql_copies
 from ops.undo.differences import cut_back_tables, keeps_rows, of_joiners
@@ -23,7 +25,7 @@ from pipelines.scripts.deployment.definition import Inspection, QueryRecord
 from pipelines.scripts.deployment.lineage import other_writers, spark_readers, stream_readers, topic_readers
 from statestore.kafka.admin import Admin
 
-REPEATS, DIFFERENCES = "--allow-repeats", "--allow-differences"
+REPEATS, DIFFERENCES, DOWNSTREAM = "--allow-repeats", "--allow-differences", "--downstream"
 _EFFECTS = {
     Effect.REMOVED: "removes the rows",
     Effect.CORRECTED: "corrects the rows",
@@ -106,12 +108,17 @@ def _of_script(
         )
     if verdict.sink_obstacle:
         return Outlook(obstacle=verdict.sink_obstacle)
-    if readers := [each.name for location in record.outputs for each in stream_readers(rows, location)]:
-        return Outlook(obstacle=f"its sink is the source of {', '.join(readers)}")
+    readers = [(each, location) for location in record.outputs for each in stream_readers(rows, location)]
+    if obstacle := next(filter(None, starmap(why_not_taken, readers)), ""):
+        return Outlook(obstacle=f"its sink has a reader: {obstacle}")
     for location in record.outputs:
         if others := other_writers(rows, location, f"{rows[0].name}.{name}"):
             return Outlook(obstacle=f"its sink is also written by {others}")
-    return _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
+    outlook = _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
+    if not readers or outlook.effect is None:
+        return outlook
+    names = ", ".join(dict.fromkeys(each.name for each, _ in readers))
+    return replace(outlook, needs={DOWNSTREAM: f"its sink is the source of {names}", **outlook.needs})
 
 
 def _of_sql(settings: Settings, rows: Sequence[PipelineDefinition], name: str, plan: SqlPlan) -> Outlook:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from ops.terminal.output import counted, timestamp
 from pipelines.admin.rewind_sink_plan import SinkPlan
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.metastore.standing_warnings import OWED_BACKFILL, StandingWarning
+from pipelines.metastore.standing_warnings import OWED_BACKFILL, UNDONE_VERSIONS, StandingWarning
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import RestorePoint
 
@@ -26,6 +26,7 @@ class Request:
     allow_repeats: accept sinks that get rows twice.
     queries: rewind only these; none means all.
     allow_differences: accept that these queries, each as `[PIPELINE.]QUERY`, can lose rows or get others.
+    downstream: take along the queries that stream from the restored tables.
     """
 
     at_ms: int | None = None
@@ -34,6 +35,7 @@ class Request:
     allow_repeats: bool = False
     queries: tuple[str, ...] = ()
     allow_differences: tuple[str, ...] = ()
+    downstream: bool = False
 
     def __post_init__(self) -> None:
         # JSON has lists.
@@ -60,8 +62,9 @@ class Request:
         return own == others
 
     def to_json(self) -> dict[str, Any]:
-        fields = asdict(self).items()
-        return {name: list(value) if isinstance(value, tuple) else value for name, value in fields if value != ()}
+        # An agent of release 0.7.0 knows only the first four.
+        fields = [(name, value) for at, (name, value) in enumerate(asdict(self).items()) if value or at < 4]
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in fields}
 
 
 class Difference(NamedTuple):
@@ -69,6 +72,11 @@ class Difference(NamedTuple):
 
     query: str
     reason: str
+
+    @property
+    def line(self) -> str:
+        """Its line in a plan."""
+        return f"  {self.query} can lose rows or get others: {self.reason}."
 
 
 class OwedBackfill(NamedTuple):
@@ -120,7 +128,7 @@ class QueryPlan:
             *(f"  Sink {each.sink}: {each.text}." for each in (self.sink, *self.sink.copies)),
             *(f"  Table {each.location}: {each.text}." for each in self.sink.tables),
             *(f"  Note: {note}." for note in (*self.sink.warnings, *self.notes)),
-            *(f"  {each.query} can lose rows or get others: {each.reason}." for each in self.differences),
+            *(each.line for each in self.differences),
         ]
 
     def to_json(self) -> dict[str, Any]:
@@ -151,6 +159,47 @@ class QueryPlan:
 
 
 @dataclass(frozen=True)
+class ReaderPlan:
+    """A query that gets the replay through a Delta table, whether or not it goes back itself.
+
+    tables: its sources from which rows are removed. It has to pass over those versions.
+    has_run: it has a position in them.
+    needs_whole_commits: it has a watermark, or a query downstream of it has one.
+    """
+
+    query: str
+    tables: tuple[str, ...] = ()
+    has_run: bool = True
+    needs_whole_commits: bool = False
+    differences: tuple[Difference, ...] = ()
+
+    @property
+    def warning(self) -> StandingWarning | None:
+        """What stands until the query has passed the undone versions."""
+        if not (self.tables and self.has_run):
+            return None
+        text = f"Query {self.query} has yet to pass the versions that a rewind has undone in {', '.join(self.tables)}."
+        return StandingWarning(self.query, UNDONE_VERSIONS, f"{text} Do not VACUUM that table until the query has run.")
+
+    def lines(self, *, goes_back: bool) -> list[str]:
+        """The plan in sentences. They follow those of its `QueryPlan`, if it has one."""
+        return [
+            *([] if goes_back else [f"Query {self.query} has read no undone row, so it stays where it is."]),
+            *(f"  It passes over the undone versions of {each}." for each in self.tables),
+            *(["  For a week it reads whole commits, whatever its limits per batch."] * self.needs_whole_commits),
+            *(each.line for each in self.differences),
+        ]
+
+    def to_json(self) -> dict[str, Any]:
+        return {**vars(self), "tables": list(self.tables), "differences": [each._asdict() for each in self.differences]}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> ReaderPlan:
+        differences = tuple(Difference(**each) for each in stored["differences"])
+        return cls(**{**stored, "tables": tuple(stored["tables"]), "differences": differences})
+
+
+@dataclass(frozen=True)
 class RewindPlan:
     """A checked rewind. By its `id`, a repeat recognizes what it has already done to a sink.
 
@@ -159,6 +208,8 @@ class RewindPlan:
     removed: for each query whose sink has been restored so far, how to read the rows that were taken out.
     revision: the pipeline's when this was planned. Release 0.7.0 did not store it.
     restored_tables: like `removed`, by query and location, for each table of a function.
+    readers: its queries that get the replay through a Delta table.
+    downstream: the plans of the other pipelines that have such queries, upstream first. They keep their code.
     """
 
     id: str
@@ -170,6 +221,18 @@ class RewindPlan:
     removed: Mapping[str, str] = field(default_factory=dict)
     revision: int | None = None
     restored_tables: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    readers: tuple[ReaderPlan, ...] = ()
+    downstream: tuple[RewindPlan, ...] = ()
+
+    @property
+    def parts(self) -> tuple[RewindPlan, ...]:
+        """This plan, and those downstream."""
+        return self, *self.downstream
+
+    def with_part(self, part: RewindPlan) -> RewindPlan:
+        """The plan with this in place of the part for the same pipeline."""
+        downstream = tuple(part if each.pipeline == part.pipeline else each for each in self.downstream)
+        return replace(part if part.pipeline == self.pipeline else self, downstream=downstream)
 
     @property
     def pending_removals(self) -> list[QueryPlan]:
@@ -178,19 +241,25 @@ class RewindPlan:
 
     @property
     def repeats(self) -> list[str]:
-        """The queries whose sinks would get rows twice."""
-        return [each.query for each in self.queries if each.sink.needs_allow_repeats]
+        """The queries whose sinks would get rows twice. Those downstream are named as `pipeline.query`."""
+        own = [each.query for each in self.queries if each.sink.needs_allow_repeats]
+        return [*own, *(f"{part.pipeline}.{name}" for part in self.downstream for name in part.repeats)]
+
+    @property
+    def _differences(self) -> list[Difference]:
+        own = [each for query in self.queries for each in query.differences]
+        own += [each for reader in self.readers for each in reader.differences]
+        return list(dict.fromkeys([*own, *(each for part in self.downstream for each in part._differences)]))
 
     @property
     def unaccepted(self) -> list[Difference]:
         """The differences of the queries that the request does not name in `allow_differences`."""
-        found = (each for query in self.queries for each in query.differences)
-        return [each for each in dict.fromkeys(found) if each.query not in self.request.allow_differences]
+        return [each for each in self._differences if each.query not in self.request.allow_differences]
 
     @property
     def differs(self) -> list[str]:
         """The queries that can lose rows or get others, each as `pipeline.query`."""
-        return list(dict.fromkeys(each.query for query in self.queries for each in query.differences))
+        return list(dict.fromkeys(each.query for each in self._differences))
 
     @property
     def missing_flags(self) -> str:
@@ -229,10 +298,21 @@ class RewindPlan:
         return [
             f"Rewind {self.pipeline} to {self.request.text}.",
             *self.notes,
-            *(line for each in self.queries for line in each.lines()),
+            *self._query_lines(),
+            *(
+                line
+                for part in self.downstream
+                for line in (f"Downstream, {part.pipeline} keeps its code.", *part._query_lines())
+            ),
             _DIFFERENCES,
             *(["Once it has caught up, run these backfills again:", *backfills] if backfills else []),
         ]
+
+    def _query_lines(self) -> list[str]:
+        lines = {each.query: each.lines() for each in self.queries}
+        for each in self.readers:
+            lines[each.query] = [*lines.get(each.query, ()), *each.lines(goes_back=each.query in lines)]
+        return [line for each in lines.values() for line in each]
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -247,6 +327,8 @@ class RewindPlan:
             "notes": list(self.notes),
             "revision": self.revision,
             "restored_tables": {query: dict(tables) for query, tables in self.restored_tables.items()},
+            "readers": [each.to_json() for each in self.readers],
+            "downstream": [each.to_json() for each in self.downstream],
         }
 
     @classmethod
@@ -261,26 +343,35 @@ class RewindPlan:
             stored["removed"],
             stored.get("revision"),
             stored.get("restored_tables", {}),
+            tuple(map(ReaderPlan.from_json, stored.get("readers", ()))),
+            tuple(map(cls.from_json, stored.get("downstream", ()))),
         )
 
 
 @dataclass(frozen=True)
 class RewindResult:
-    """A finished rewind. `pid` is the new driver's; None if the pipeline stays stopped."""
+    """A finished rewind. `pid` is the new driver's; None if the pipeline stays stopped. `downstream_pids` has the others'."""
 
     plan: RewindPlan
     pid: int | None = None
+    downstream_pids: Mapping[str, int | None] = field(default_factory=dict)
 
     def lines(self) -> list[str]:
         """The outcome in sentences."""
-        name = self.plan.pipeline
-        state = f"Next: rollforward start {name}" if self.pid is None else f"It is running again (driver {self.pid})."
-        removed = (f"Query {query}: {text}." for query, text in self.plan.removed.items())
-        return [*removed, f"Rewound {name}. {state}"]
+        lines = []
+        for part in self.plan.parts:
+            name, pid = part.pipeline, self.downstream_pids.get(part.pipeline, self.pid)
+            state = f"Next: rollforward start {name}" if pid is None else f"It is running again (driver {pid})."
+            lines += [*(f"Query {query}: {text}." for query, text in part.removed.items()), f"Rewound {name}. {state}"]
+        return lines
 
     def to_json(self) -> dict[str, Any]:
-        return {**self.plan.to_json(), "pid": self.pid}
+        downstream = [
+            {**each.to_json(), "pid": self.downstream_pids.get(each.pipeline)} for each in self.plan.downstream
+        ]
+        return {**self.plan.to_json(), "downstream": downstream, "pid": self.pid}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> RewindResult:
-        return cls(RewindPlan.from_json(stored), stored["pid"])
+        pids = {each["pipeline"]: each["pid"] for each in stored.get("downstream", ())}
+        return cls(RewindPlan.from_json(stored), stored["pid"], pids)

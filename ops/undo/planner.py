@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Collection, Iterator, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ops.actions.replace import current_body
-from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, require_started
 from ops.machine.environment import Progress
+from ops.mailbox.group import assigned_agent
 from ops.terminal.output import timestamp
+from ops.undo.downstream import Member, plan_members, with_readers
 from ops.undo.plan import Request, RewindPlan
 from ops.undo.queries import RewindableQuery, queries_of
+from ops.undo.scripts import Scripts
 from pipelines.config.settings import Settings
+from pipelines.host.processes import own_agent
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
+from pipelines.metastore.rewinds import unfinished_error
 from pipelines.scripts.deployment.lineage import definitions_with, resolve_queries
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
@@ -62,30 +66,71 @@ def require_previewed(row: PipelineDefinition, revision: int | None) -> None:
 def plan_rewind(
     settings: Settings,
     registry: Registry,
-    script: ScriptProcess,
+    scripts: Scripts,
     request: Request,
     revert: RevertPlan | None,
     on_progress: Progress,
 ) -> RewindPlan:
-    """Plan the rewind for `script.row`, the definition that will replay. Raises the first reason against it."""
-    row, queries = script.row, queries_of(settings, registry, script.row)
+    """Plan the rewind of the `scripts`' leader, and of what is downstream. Raises the first reason against it."""
+    row = scripts.leader.row
+    queries = queries_of(settings, registry, row)
     require_started(registry, row, request.queries)
     require_known(request, queries)
     accepted = resolve_queries(definitions_with(registry, row), row.name, request.allow_differences)
     request = replace(request, allow_differences=accepted)
-    wanted = {name: each for name, each in queries.items() if name in request.queries or not request.queries}
-    points = choose_points([each for each in wanted.values() if each.has_run()], request)
-    plans = []
-    for name, entry in points.items():
-        on_progress(name, "checking its input, state and sink")
-        plans.append(queries[name].check(queries[name].read(entry), script, wanted))
+    named = _named(queries, request)
+    points = choose_points([each for each in named if each.has_run()], request)
+    members = with_readers(named, scripts) if request.downstream else [Member(each) for each in named]
+    plan_members(members, {f"{row.name}.{name}": entry for name, entry in points.items()}, scripts, on_progress)
+    own = {each.query.name: each for each in members if each.query.row.name == row.name}
     notes = [f"It keeps the deployed code, revision {row.revision}."] if revert is None else revert.lines()
-    notes += [f"Query {name} is not named, so its state and its rows stay." for name in queries if name not in wanted]
-    notes += [f"Query {name} has not run yet, so it is not rewound." for name in wanted if name not in points]
+    notes += [f"Query {name} is not named, so its state and its rows stay." for name in queries if name not in own]
+    idle = (name for name, each in own.items() if each.plan is None and each.reader is None)
+    notes += [f"Query {name} has not run yet, so it is not rewound." for name in idle]
     notes += _removed_queries(settings, registry, row, queries.keys())
     reverts_to = revert.target.number if revert is not None and revert.is_needed else None
     revision = (row if revert is None else revert.row).revision
-    return RewindPlan(uuid.uuid4().hex, row.name, request, tuple(plans), reverts_to, tuple(notes), revision=revision)
+    plan = RewindPlan(uuid.uuid4().hex, row.name, request, (), reverts_to, tuple(notes), revision=revision)
+    others = (RewindPlan(plan.id, each.name, request, (), revision=each.revision) for each in _other_rows(members, row))
+    return replace(_with_members(plan, members), downstream=tuple(_with_members(each, members) for each in others))
+
+
+def downstream_rows(
+    settings: Settings, registry: Registry, scripts: Scripts, request: Request
+) -> list[PipelineDefinition]:
+    """The other pipelines that the rewind has to stop. It starts no script."""
+    if not request.downstream:
+        return []
+    row = scripts.leader.row
+    rows = _other_rows(with_readers(_named(queries_of(settings, registry, row), request), scripts), row)
+    for each in rows:
+        if each.rewind is not None and each.rewind.get("leader") != row.name:
+            raise unfinished_error(each.name)
+        require_same_agent(registry, each.name)
+    return rows
+
+
+def require_same_agent(registry: Registry, pipeline: str) -> None:
+    """Raise `InvalidInput` if the pipeline has another agent than this process, which could not reach its checkpoints."""
+    if (agent := assigned_agent(registry, pipeline)) and own_agent() not in ("", agent):
+        hint = f"first run `rollforward start {pipeline} --agent {own_agent()}`, which moves it"
+        raise InvalidInput("a pipeline downstream runs on another agent", pipeline=pipeline, agent=agent, hint=hint)
+
+
+def _named(queries: Mapping[str, RewindableQuery], request: Request) -> list[RewindableQuery]:
+    return [each for name, each in queries.items() if name in request.queries or not request.queries]
+
+
+def _other_rows(members: Sequence[Member], leader: PipelineDefinition) -> list[PipelineDefinition]:
+    return list(
+        {each.query.row.name: each.query.row for each in members if each.query.row.name != leader.name}.values()
+    )
+
+
+def _with_members(plan: RewindPlan, members: Sequence[Member]) -> RewindPlan:
+    own = [each for each in members if each.query.row.name == plan.pipeline]
+    readers = tuple(each.reader for each in own if each.reader is not None)
+    return replace(plan, queries=tuple(each.plan for each in own if each.plan is not None), readers=readers)
 
 
 def require_known(request: Request, queries: Collection[str]) -> None:

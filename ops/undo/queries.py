@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -10,7 +9,7 @@ from ops.actions.replace import current_body
 from ops.actions.rewind_readers import with_spark_readers
 from ops.actions.rewind_sinks import check_sink
 from ops.actions.rewind_sql_sinks import sql_copies
-from ops.actions.rewind_tables import check_tables, declared_since
+from ops.actions.rewind_tables import Scope, check_tables, declared_since
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
@@ -33,7 +32,7 @@ from pipelines.plan.sql_replay import sql_verdict
 from pipelines.reads.as_of import point_store
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.lineage import definitions_with
-from pipelines.tables.base import TABLES
+from pipelines.tables.base import TABLES, Mark
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import PointEntry, PointStore, RestorePoint
 
@@ -47,6 +46,11 @@ class RewindableQuery:
     row: PipelineDefinition
     name: str
     stages: list[DeployedStage]
+
+    @property
+    def full_name(self) -> str:
+        """Its name among all pipelines."""
+        return f"{self.row.name}.{self.name}"
 
     @cached_property
     def _store(self) -> PointStore | None:
@@ -85,11 +89,11 @@ class RewindableQuery:
             return EngineRewind(self.stages, self.settings, self.registry, row=self.row, spark=session, **effects)
         return SparkRewind(self.row, self.name, self.settings, self.registry, script.call, removes_rows=removes_rows)
 
-    def check(self, point: RestorePoint, script: ScriptProcess, rewound: Collection[str] = ()) -> QueryPlan:
-        """What a rewind to the point would do, along with the `rewound` queries. Raises the reason if it is not possible."""
-        plan = self.check_replay(point, self._sink_plan(point, script, {self.name, *rewound}), script)
+    def check(self, point: RestorePoint, script: ScriptProcess, scope: Scope | None = None) -> QueryPlan:
+        """What a rewind to the point would do, by default of this query alone. Raises the reason if it is not possible."""
+        plan = self.check_replay(point, self._sink_plan(point, script, scope or Scope([self.full_name])), script)
         reasons, notes = self._against_replay(point, script)
-        own = [Difference(f"{self.row.name}.{self.name}", reason) for reason in reasons]
+        own = [Difference(self.full_name, reason) for reason in reasons]
         if keeps_rows(self.row, self.name, plan.sink):
             # All of its rows stay, and the user has to accept that anyway.
             own, notes = [], [*notes, *(f"the replay can give other rows: {reason}" for reason in reasons)]
@@ -129,20 +133,28 @@ class RewindableQuery:
         """Why the rows that backfills have added since the point must not be removed, if there is a reason."""
         return backfill_refusal(self.settings, self.registry, self.row.name, self.record, point.at_ms)
 
+    def restored_marks(self, plan: QueryPlan) -> list[tuple[str, Mark]]:
+        """The location and the mark of each table or folder that the plan restores."""
+        if plan.sink.tables or not plan.sink.removes_rows:
+            return [(each.location, each.mark) for each in plan.sink.tables if each.mark is not None]
+        return [(next(iter(self.record.outputs), ""), plan.point.sink)]
+
     def apply(self, plan: QueryPlan, script: ScriptProcess, on_progress: Progress) -> None:
         """Take its state and offsets back, after its sink. This can be repeated until the query runs."""
         self.rewindable(script, removes_rows=plan.sink.removes_rows).apply(plan.point, on_progress=on_progress)
 
-    def _sink_plan(self, point: RestorePoint, script: ScriptProcess, rewound: Collection[str]) -> SinkPlan:
+    def _sink_plan(self, point: RestorePoint, script: ScriptProcess, scope: Scope) -> SinkPlan:
         if self.row.script is not None:
             topic = self.record.topic
             stages = [each.stage for each in self.stages]
             body = current_body(self.settings, self.registry, self.row.name)
             mark = None if point.sink is None or TABLES in point.sink else point.sink
             history = FunctionHistory.of(body, self.name)
-            plan = check_sink(script, self.registry, self.name, mark, stages=stages, history=history)
+            plan = check_sink(
+                script, self.registry, self.name, mark, stages=stages, history=history, taken=scope.readers
+            )
             if declared := declared_since(body, self.record, point):
-                plan = check_tables(script, self.registry, point, declared, rewound, plan)
+                plan = check_tables(script, self.registry, point, declared, scope, plan)
         else:
             query = result_query(self.stages[-1].stage)
             assert query is not None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
-from ops.actions.rewind_readers import require_no_stream
+from ops.actions.rewind_readers import require_no_stream, why_not_taken
 from ops.actions.rewind_sinks import plain_sink_plan
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import records_of, require_started
@@ -18,6 +18,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.definition import Script
+from pipelines.scripts.deployment.lineage import definitions_with, stream_readers
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.snapshots.points import PointEntry
 
@@ -43,7 +44,10 @@ class Reach:
         if self.earliest_ms is None:
             return f"A rewind is not possible: {self.reason}."
         limit = f" Older restore points are rejected: {self.reason}." if self.reason else ""
-        tables = " Tables are not checked here for other writers or VACUUM; a dry run does that." * self.has_tables
+        tables = (
+            " Tables are not checked here for other writers, their readers or VACUUM; a dry run does that."
+            * self.has_tables
+        )
         return f"A rewind reaches back to {time_after(self.earliest_ms)}.{limit}{tables}"
 
     def to_json(self) -> dict[str, Any]:
@@ -89,8 +93,10 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     if query.row.script is not None and query.read(points[-1]).sink is not None:
         if (verdict := query.record.verdict) is not None and verdict.sink_obstacle:
             raise InvalidInput(verdict.sink_obstacle, query=query.name)
+        rows = definitions_with(query.registry, query.row)
         for location in query.record.outputs:
-            require_no_stream(query.registry, query.row, query.name, location)
+            taken = [each.name for each in stream_readers(rows, location) if not why_not_taken(each, location)]
+            require_no_stream(query.registry, query.row, query.name, location, taken)
     # What rules out a point also rules out the older ones.
     first = bisect_left(points, True, key=lambda entry: refusal(entry) is None)
     error = refusal(points[first - 1]) if first else None

@@ -9,6 +9,8 @@
     7 restore  each sink, and then each query's state and offsets
     8 end      release the pipeline, and start it if it was running
 
+With `downstream`, each step covers all pipelines that stream from the restored tables. The first one leads, and has the plan.
+
 A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent. It may come days later, so
 it first checks the input of every query again.
 """
@@ -21,7 +23,6 @@ from dataclasses import replace
 
 import structlog
 
-from ops.actions.rewind_sinks import restore_sink
 from ops.actions.script_process import ScriptProcess
 from ops.actions.unseen_queries import started_queries
 from ops.drivers import control
@@ -29,19 +30,27 @@ from ops.machine.environment import Progress
 from ops.mailbox import client, tables
 from ops.undo.attempt import Attempt, locked
 from ops.undo.neighbours import require_neighbours_unchanged
-from ops.undo.plan import QueryPlan, Request, RewindPlan, RewindResult
-from ops.undo.planner import plan_rewind, require_known, require_possible, require_previewed
+from ops.undo.plan import Request, RewindPlan, RewindResult
+from ops.undo.planner import (
+    downstream_rows,
+    plan_rewind,
+    require_known,
+    require_possible,
+    require_previewed,
+    require_same_agent,
+)
 from ops.undo.queries import queries_of
+from ops.undo.restore import Restore
 from ops.undo.revert import RevertPlan, plan_revert, store_revert
+from ops.undo.scripts import Scripts
 from pipelines.admin.stages import abort_open
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import require_current
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
-from pipelines.metastore.standing_warnings import StandingWarnings
 from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.deployment.lineage import query_names
-from statestore.errors import InvalidInput, RollforwardError, Unavailable, Unrecoverable
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
 
 log = structlog.get_logger()
@@ -55,7 +64,7 @@ def preview(
     on_progress: Progress = lambda _step, _detail: None,
 ) -> RewindPlan:
     """What `rewind` would do. Changes nothing, and raises the same errors, except those that an `--allow` flag lifts."""
-    require_current(settings)
+    pipeline = _leader(settings, registry, pipeline, request)
     row = registry.pipeline(pipeline)
     request, stored = _continued(row, request)
     if stored is not None:
@@ -64,8 +73,9 @@ def preview(
         action, fields = tables.PLAN_REWIND, request.to_json()
         return RewindPlan.from_json(client.ask_group(registry, settings.agent, action, pipeline, on_progress, **fields))
     revert = _checked_revert(settings, registry, row, request, on_progress)
-    with _script_after(revert, row, settings, on_progress) as script:
-        return plan_rewind(settings, registry, script, request, revert, on_progress)
+    with Scripts(settings, registry, _script_after(revert, row, settings, on_progress), on_progress) as scripts:
+        downstream_rows(settings, registry, scripts, request)
+        return plan_rewind(settings, registry, scripts, request, revert, on_progress)
 
 
 def rewind(
@@ -81,7 +91,7 @@ def rewind(
 
     previewed: the revision of a plan that the user has confirmed.
     """
-    request_id = uuid.uuid4().hex
+    request_id, pipeline = uuid.uuid4().hex, _leader(settings, registry, pipeline, request)
     if settings.agent:
         fields = {"request_id": request_id, **request.to_json(), **({"previewed": previewed} if previewed else {})}
         name = registry.pipeline(pipeline).name
@@ -89,11 +99,16 @@ def rewind(
         result = RewindResult.from_json(answer)
     else:
         result = restore_here(settings, registry, pipeline, request, request_id, on_progress, previewed=previewed)
-    try:
-        return replace(result, pid=_launch_if_wanted(settings, registry, pipeline, on_progress))
-    except Unavailable as error:
-        message = f"the pipeline is rewound, but is not running: {error.message}"
-        raise Unavailable(message, **error.fields, hint=error.hint) from error
+    pids, failures = {}, []
+    for name in (each.pipeline for each in result.plan.parts):
+        try:
+            pids[name] = _launch_if_wanted(settings, registry, name, on_progress)
+        except Unavailable as error:
+            failures.append(error)
+    if failures:
+        message = f"the pipeline is rewound, but is not running: {failures[0].message}"
+        raise Unavailable(message, **failures[0].fields, hint=failures[0].hint) from failures[0]
+    return replace(result, pid=pids.pop(result.plan.pipeline), downstream_pids=pids)
 
 
 def restore_here(
@@ -112,36 +127,47 @@ def restore_here(
         request, plan = _continued(row, request)
         revert = _checked_revert(settings, registry, row, request, on_progress, plan)
         attempt = Attempt(settings, registry, row, request_id)
-        with _script_after(revert, row, settings, on_progress) as script:
+        with Scripts(settings, registry, _script_after(revert, row, settings, on_progress), on_progress) as scripts:
+            restore = Restore(settings, registry, attempt, scripts, on_progress)
+            if plan is None:
+                others = downstream_rows(settings, registry, scripts, request)
+            else:
+                others = [scripts[each.pipeline].row for each in plan.downstream]
+                for each in others:
+                    require_same_agent(registry, each.name)
 
             def checked() -> RewindPlan:
-                found = plan_rewind(settings, registry, script, request, revert, on_progress)
+                found = plan_rewind(settings, registry, scripts, request, revert, on_progress)
                 found.require_accepted()
+                if {each.pipeline for each in found.downstream} != {each.name for each in others}:
+                    raise Unavailable(
+                        "the pipelines downstream have changed during the check", hint="repeat the command"
+                    )
                 return found
 
-            if row.desired == RUNNING or (row.rewind is None and control.is_running(settings, registry, pipeline)):
+            if any(_is_running(settings, registry, each) for each in (row, *others)):
                 checked()
-            attempt.begin(request)
+            attempt.begin(request, others)
             try:
                 reach("rewind.begun")
-                _stop(settings, registry, row, attempt, on_progress)
+                for each in (row, *others):
+                    _stop(settings, registry, each, attempt, on_progress)
                 reach("rewind.stopped")
                 if plan is None:
                     plan = checked()
                     attempt.store(plan)
                 else:
-                    _require_replayable(settings, registry, plan, attempt, script, on_progress)
+                    restore.require_replayable(plan)
                 reach("rewind.planned")
                 if revert is not None:
                     store_revert(settings, registry, revert)
                     reach("rewind.reverted")
-                for warning in plan.warnings:
-                    StandingWarnings(registry.engine).add(row, warning)
+                restore.warn(plan)
                 reach("rewind.warned")
-                plan = _restore(settings, registry, plan, attempt, script, on_progress)
+                plan = restore.run(plan)
             except (Exception, KeyboardInterrupt):
                 attempt.give_up()
-                _resume_after_error(settings, registry, pipeline, on_progress)
+                _resume_after_error(settings, registry, [each.name for each in (row, *others)], on_progress)
                 raise
         attempt.end()
         reach("rewind.ended")
@@ -149,10 +175,11 @@ def restore_here(
 
 
 def abandon(settings: Settings, registry: Registry, pipeline: str) -> bool:
-    """Release a pipeline whose rewind cannot be finished, and leave it stopped.
+    """Release the pipelines of a rewind that cannot be finished, and leave them stopped.
 
     Returns whether the plan was stored, so that sinks and offsets may no longer match.
     """
+    pipeline = _leader(settings, registry, pipeline, Request())
     if settings.agent:
         name = registry.pipeline(pipeline).name
         return bool(client.ask_group(registry, settings.agent, tables.ABANDON_REWIND, name, lambda *_: None))
@@ -160,9 +187,26 @@ def abandon(settings: Settings, registry: Registry, pipeline: str) -> bool:
         request, plan = _continued(row, Request())
         attempt = Attempt(settings, registry, row, uuid.uuid4().hex)
         attempt.begin(request)
-        control.stop(settings, registry, pipeline)
+        for name in (pipeline, *(row.rewind.get("downstream", ()) if row.rewind else ())):
+            control.stop(settings, registry, name)
         attempt.end()
     return plan is not None
+
+
+def _leader(settings: Settings, registry: Registry, pipeline: str, request: Request) -> str:
+    """The pipeline, or the one upstream whose unfinished rewind holds it."""
+    require_current(settings)
+    row = registry.pipeline(pipeline)
+    if row.rewind is None or "leader" not in row.rewind:
+        return pipeline
+    if request.has_target:
+        hint = f"finish it first, with `rollforward rewind {row.name}`"
+        raise InvalidInput("another rewind is unfinished", pipeline=row.rewind["leader"], hint=hint)
+    return row.rewind["leader"]
+
+
+def _is_running(settings: Settings, registry: Registry, row: PipelineDefinition) -> bool:
+    return row.desired == RUNNING or (row.rewind is None and control.is_running(settings, registry, row.name))
 
 
 def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, RewindPlan | None]:
@@ -182,6 +226,7 @@ def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, Rewi
         begun = Request(**row.rewind["request"])
         request = replace(
             begun,
+            downstream=begun.downstream or request.downstream,
             allow_repeats=begun.allow_repeats or request.allow_repeats,
             allow_differences=(*begun.allow_differences, *request.allow_differences),
         )
@@ -228,77 +273,11 @@ def _stop(
     on_progress(row.name, "stopping after the current batch")
     attempt.require_newest()
     control.end_running(settings, registry, row.name, on_progress=on_progress)
-    if started_queries(attempt.require_newest()) != started_queries(row):
+    attempt.require_newest()
+    if started_queries(registry.pipeline(row.name)) != started_queries(row):
         hint = "repeat the command"
         raise Unavailable("the script has started another query during the check", pipeline=row.name, hint=hint)
     abort_open(deployed_stages(row), settings)
-
-
-def _require_replayable(
-    settings: Settings,
-    registry: Registry,
-    plan: RewindPlan,
-    attempt: Attempt,
-    script: ScriptProcess,
-    on_progress: Progress,
-) -> None:
-    queries, pending = queries_of(settings, registry, script.row), plan.pending_removals
-    try:
-        for each in plan.queries:
-            if each in pending:
-                queries[each.query].check_replay(each.point, each.sink, script)
-            else:
-                queries[each.query].require_input(each.point, script)
-    except (InvalidInput, Unrecoverable) as error:
-        # Only their replay brings the removed rows back, also if the rewind is abandoned now.
-        emptied = [each for each in plan.queries if each.query in plan.removed]
-        _restore_queries(settings, registry, emptied, attempt, script, on_progress)
-        hint = f"remove the cause and repeat the command, or run `rollforward rewind {plan.pipeline} --abandon`"
-        raise type(error)(error.message, **error.fields, hint=hint) from error
-
-
-def _restore(
-    settings: Settings,
-    registry: Registry,
-    plan: RewindPlan,
-    attempt: Attempt,
-    script: ScriptProcess,
-    on_progress: Progress,
-) -> RewindPlan:
-    """Restore the sinks and the queries. Returns the plan with what was removed."""
-    for each in plan.pending_removals:
-        on_progress(each.query, "removing the later rows from its sink")
-        attempt.require_newest()
-        for table in each.sink.tables:
-            done = plan.restored_tables.get(each.query, {})
-            if table.mark is not None and table.location not in done:
-                done = {**done, table.location: restore_sink(script, each.query, table.mark, plan.id)}
-                reach("rewind.table-restored")
-                plan = replace(plan, restored_tables={**plan.restored_tables, each.query: done})
-                attempt.store(plan)
-        if each.sink.tables:
-            removed = "; ".join(f"in {location}, {text}" for location, text in plan.restored_tables[each.query].items())
-        else:
-            removed = restore_sink(script, each.query, each.point.sink, plan.id)
-        reach("rewind.sink-restored")
-        plan = replace(plan, removed={**plan.removed, each.query: removed})
-        attempt.store(plan)
-    _restore_queries(settings, registry, plan.queries, attempt, script, on_progress)
-    return plan
-
-
-def _restore_queries(
-    settings: Settings,
-    registry: Registry,
-    plans: Sequence[QueryPlan],
-    attempt: Attempt,
-    script: ScriptProcess,
-    on_progress: Progress,
-) -> None:
-    for each in plans:
-        on_progress(each.query, "restoring its state and offsets")
-        queries_of(settings, registry, attempt.require_newest())[each.query].apply(each, script, on_progress)
-        reach("rewind.query-restored")
 
 
 def _launch_if_wanted(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> int | None:
@@ -308,11 +287,14 @@ def _launch_if_wanted(settings: Settings, registry: Registry, pipeline: str, on_
     return control.launch(settings, registry, pipeline, on_progress=on_progress)
 
 
-def _resume_after_error(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> None:
-    if registry.pipeline(pipeline).rewind is not None:
-        log.error("the rewind is unfinished", pipeline=pipeline, hint=f"finish it with `rollforward rewind {pipeline}`")
+def _resume_after_error(
+    settings: Settings, registry: Registry, pipelines: Sequence[str], on_progress: Progress
+) -> None:
+    if registry.pipeline(leader := pipelines[0]).rewind is not None:
+        log.error("the rewind is unfinished", pipeline=leader, hint=f"finish it with `rollforward rewind {leader}`")
         return
-    try:
-        _launch_if_wanted(settings, registry, pipeline, on_progress)
-    except RollforwardError as error:
-        log.error("could not start the pipeline again", pipeline=pipeline, error=str(error))
+    for pipeline in pipelines:
+        try:
+            _launch_if_wanted(settings, registry, pipeline, on_progress)
+        except RollforwardError as error:
+            log.error("could not start the pipeline again", pipeline=pipeline, error=str(error))

@@ -12,6 +12,7 @@ from pipelines.scripts.compiler.lineage import location_of
 from pipelines.tables.base import Mark, Restorable, Table
 from pipelines.tables.marks import marked_location, restorable_sink
 from pipelines.tables.open import open_marked
+from pipelines.tables.sources import undone_after
 
 
 def check_marked(found: FoundQuery, mark: Mark) -> tuple[str, str, list[str]] | None:
@@ -34,6 +35,12 @@ def has_changed_since(found: FoundQuery, mark: Mark) -> bool:
     """Whether a restore of the marked sink would remove or bring back any rows."""
     with jvm.active(found.session):
         return _marked_sink(found, mark).has_changed(mark, found.checkpoint)
+
+
+def undone_by(found: FoundQuery, mark: Mark) -> tuple[str, int] | None:
+    """For a marked table with versions, its id and the last version that a restore keeps; None if that has no work."""
+    with jvm.active(found.session):
+        return undone_after(found.session, mark["url"], mark["version"])
 
 
 def restore_marked(found: FoundQuery, mark: Mark, rewind_id: str) -> str:

@@ -80,7 +80,8 @@ class SinkReaders:
             raise InvalidInput(
                 f"{change}, and queries that stream from the sink would stop or get rows twice",
                 readers=", ".join(names),
-                hint=f"add {flags}, and afterwards give each of these queries a new checkpoint and an empty sink",
+                hint="take them along with `rollforward rewind PIPELINE --at TIME --downstream`, which computes all rows since then "
+                f"again; or add {flags}, and afterwards give each of these queries a new checkpoint and an empty sink",
             )
 
     def warnings(self, change: str) -> tuple[str, ...]:

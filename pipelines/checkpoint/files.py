@@ -14,6 +14,8 @@ from pipelines.spark.hadoop import Folder
 
 # Holds the ids while `metadata` is replaced. Not every file system can rename over an existing file.
 NEW_METADATA = "metadata.new"
+# The field of `metadata` that has the query's id while `held.py` keeps Spark from using it.
+HELD_ID = "heldId"
 
 
 class CheckpointFiles(Folder):
@@ -35,6 +37,11 @@ class CheckpointFiles(Folder):
         """The JSON object that follows the version line of a log or metadata file; empty if there is none."""
         found: dict[str, Any] = json.loads("".join(self.lines(name)[1:2]) or "{}")
         return found
+
+    def create(self, name: str, content: str) -> None:
+        """Write a missing file so that it appears whole."""
+        self.write(f"{name}.tmp", content.encode())
+        self.move(f"{name}.tmp", name)
 
     def has_query(self) -> bool:
         """Whether a query has started here."""
@@ -107,4 +114,4 @@ def query_ids(checkpoint: Folder) -> list[str]:
     """The ids under which the query of a checkpoint has written to Delta, the current one first."""
     content = checkpoint.read("metadata") or checkpoint.read(NEW_METADATA)
     metadata: dict[str, Any] = json.loads(content) if content else {}
-    return [metadata["id"], *metadata.get("earlierIds", ())] if metadata else []
+    return [metadata.get(HELD_ID, metadata["id"]), *metadata.get("earlierIds", ())] if metadata else []

@@ -21,14 +21,15 @@ that gap are deleted before step 5, because Spark's purge would try to delete ev
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from pyspark.sql import SparkSession
 
-from pipelines.checkpoint.entries import COMMIT_ENTRY, METADATA, OFFSETS, kafka_offsets, parse_offset
-from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.entries import COMMIT_ENTRY, METADATA, OFFSETS, is_table_offset, kafka_offsets, parse_offset
+from pipelines.checkpoint.files import NEW_METADATA, CheckpointFiles
+from pipelines.checkpoint.gaps import Offset, with_offset
 from pipelines.checkpoint.state import CODEC, STATE
 from pipelines.checkpoint.state_copy import StateCopy
 from pipelines.checkpoint.state_folder import state_folder
@@ -145,25 +146,39 @@ class MovableCheckpoint:
 
     def discard(self) -> None:
         """Delete its id and its logs. The id goes first, so that what a kill leaves has `damage`."""
-        for name in (METADATA, "commits", "sources", OFFSETS):
+        for name in (NEW_METADATA, METADATA, "commits", "sources", OFFSETS):
             self._files.delete(name)
             reach("spark-rebuild.in-discard")
+
+    def has_two_batches(self) -> bool:
+        """Whether more than one batch is planned here."""
+        return len(self._files.planned_batches()) > 1
 
     def is_empty(self) -> bool:
         """Whether no batch is planned here."""
         return not self._files.numbers("offsets")
 
-    def before_first_batch(self) -> OffsetEntry | None:
-        """The starting offsets as batch -1, once a batch is planned. None unless all sources are Kafka, which stores them."""
+    def before_first_batch(
+        self, table_start: Callable[[int, Offset], Offset | None] = lambda _source, _end: None
+    ) -> OffsetEntry | None:
+        """The starting offsets as batch -1, once a batch is planned; None if those of a source are not known.
+
+        Kafka's source stores them. `table_start` gets the number of a table's source and the end of its first batch.
+        """
         last = self.planned()
+        first = self._entry(0) if self._files.exists("offsets/0") else None
         starts = []
         for number, line in enumerate(last.offsets):
             # Version 2 of the log puts the source's name first.
             label = line.partition("{")[0]
             name = f"sources/{label.removesuffix(':') or number}/0"
-            if not kafka_offsets([line]) or not self._files.exists(name):
+            end = {} if first is None else parse_offset(first.offsets[number])
+            if kafka_offsets([line]) and self._files.exists(name):
+                starts.append(label + self._files.lines(name)[-1])
+            elif is_table_offset(end) and (start := table_start(number, end)) is not None:
+                starts.append(with_offset(line, start))
+            else:
                 return None
-            starts.append(label + self._files.lines(name)[-1])
         return OffsetEntry(-1, last.version, {**last.metadata, "batchWatermarkMs": 0}, starts)
 
     def newest_revision(self, deployment: str) -> int | None:
@@ -208,7 +223,7 @@ class MovableCheckpoint:
         is_begun = (last.batch, last.rewound_to, list(last.offsets)) == (seen, batch, list(offsets))
         number = seen if is_begun else seen + margin + 2 + (0 if state is None else state.index.span)
         version, metadata, commit = self._entries_like(last, state)
-        conf = {key: value for key, value in metadata.get("conf", {}).items() if not key.startswith(_OWN_SETTINGS)}
+        conf = spark_conf_of(metadata)
         entry = [version, json.dumps({**metadata, "conf": {**conf, _REWOUND_TO: str(batch)}}), *offsets]
         self._create(f"offsets/{number}", entry)
         self._create("metadata", [json.dumps({"id": query_id})])
@@ -257,6 +272,11 @@ class MovableCheckpoint:
             self._files.write(f"{name}.tmp", "\n".join(lines).encode())
             reach("spark-rewind.before-rename")
             self._files.move(f"{name}.tmp", name)
+
+
+def spark_conf_of(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings in the metadata of an `OffsetEntry`, without ours."""
+    return {key: value for key, value in metadata.get("conf", {}).items() if not key.startswith(_OWN_SETTINGS)}
 
 
 def _stand_in(offsets: Sequence[str]) -> OffsetEntry:

@@ -29,7 +29,17 @@ CODEC = "spark.sql.streaming.stateStore.compression.codec"
 CHECKPOINT_IDS = "its checkpoint has state checkpoint ids (spark.sql.streaming.stateStore.checkpointFormatVersion)"
 _PACKAGE = "org.apache.spark.sql.execution.streaming.state"
 _DEFAULT_PROVIDER, _ROCKSDB = f"{_PACKAGE}.HDFSBackedStateStoreProvider", f"{_PACKAGE}.RocksDBStateStoreProvider"
-_TOP_LEVEL = {METADATA, f"{METADATA}.new", f"{METADATA}.tmp", OFFSETS, "commits", "sources", STATE, OWN_FOLDER}
+_TOP_LEVEL = {
+    METADATA,
+    f"{METADATA}.new",
+    f"{METADATA}.tmp",
+    f"{METADATA}.new.tmp",
+    OFFSETS,
+    "commits",
+    "sources",
+    STATE,
+    OWN_FOLDER,
+}
 _JOIN_STORES = {f"{side}-{kind}" for side in ("left", "right") for kind in ("keyToNumValues", "keyWithIndexToValue")}
 _IN_STORE = {"_metadata", "SSTs", "logs"}
 # These have one partition if they have no key, whatever their metadata says.

@@ -7,13 +7,14 @@
             whose rows are now out of the sinks
 
 Only the newest attempt can take a step. While the record exists the pipeline cannot be marked as running, so no
-supervisor starts it, and its definition cannot change.
+supervisor starts it, and its definition cannot change. The pipelines downstream get a record that names this one, and each
+step changes them all in one command.
 """
 
 from __future__ import annotations
 
 import time
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from pipelines.metastore.command import Change, put
 from pipelines.metastore.pipeline_body import revision_of
@@ -37,13 +38,18 @@ REWIND, _ENDED_BY = "rewind", "rewind_ended_by"
 
 
 class UnfinishedRewind(TypedDict):
-    """What was requested, and the plan once it is stored. The other fields describe the newest attempt."""
+    """What was requested, and the plan once it is stored. The next three fields describe the newest attempt.
+
+    downstream: the other pipelines that it holds. Their own records have this pipeline as their `leader`, and no plan.
+    """
 
     request: dict[str, Any]
     plan: dict[str, Any] | None
     attempt: str
     began_at: float
     has_failed: bool
+    downstream: NotRequired[list[str]]
+    leader: NotRequired[str]
 
 
 def unfinished_error(pipeline: str) -> InvalidInput:
@@ -61,20 +67,33 @@ def require_attempt(pipeline: str, rewind: UnfinishedRewind | None, attempt: str
 
 def decide_rewind(pipeline: str, step: RewindStep, snapshot: Definitions) -> Accepted:
     """Validate a step of a rewind, and return its changes. Raises `InvalidInput`, `Unavailable` or `Fenced`."""
-    desired = dict(snapshot.get(DESIRED, pipeline) or {"state": STOPPED})
+    desired = _desired(snapshot, pipeline)
     if step.action == BEGIN:
-        return Accepted((put(DESIRED, pipeline, _begun(pipeline, step, desired, snapshot)),))
-    rewind = desired.pop(REWIND, None)
-    require_attempt(pipeline, rewind, step.attempt)
+        return Accepted(_begun(pipeline, step, desired, snapshot))
+    require_attempt(pipeline, desired.get(REWIND), step.attempt)
+    rewind = desired[REWIND]
     if step.action == PLAN:
-        desired[REWIND] = {**rewind, "plan": step.plan}
-    elif step.action == FAIL:
-        desired[REWIND] = {**rewind, "has_failed": True}
-    else:
-        desired["state"] = RUNNING if desired.pop(RESUMES, False) else STOPPED
-        desired[_ENDED_BY] = step.request_id
-        return Accepted((put(DESIRED, pipeline, desired), *_undone_topics(pipeline, rewind["plan"], snapshot)))
-    return Accepted((put(DESIRED, pipeline, desired),))
+        return Accepted((put(DESIRED, pipeline, {**desired, REWIND: {**rewind, "plan": step.plan}}),))
+    held = {name: _desired(snapshot, name) for name in (pipeline, *rewind.get("downstream", ()))}
+    if step.action == FAIL:
+        failed = {name: {**each, REWIND: {**each[REWIND], "has_failed": True}} for name, each in held.items()}
+        return Accepted(tuple(put(DESIRED, name, each) for name, each in failed.items()))
+    released = [put(DESIRED, name, _released(each, step.request_id)) for name, each in held.items()]
+    return Accepted((*released, *_undone_topics(pipeline, rewind["plan"], snapshot)))
+
+
+def _desired(snapshot: Definitions, pipeline: str) -> dict[str, Any]:
+    return dict(snapshot.get(DESIRED, pipeline) or {"state": STOPPED})
+
+
+def _held(desired: dict[str, Any], rewind: UnfinishedRewind) -> dict[str, Any]:
+    resumes = {RESUMES: True} if desired.get("state") == RUNNING else {}
+    return {**desired, **resumes, "state": STOPPED, REWIND: rewind}
+
+
+def _released(desired: dict[str, Any], request_id: str) -> dict[str, Any]:
+    kept = {name: value for name, value in desired.items() if name not in (REWIND, RESUMES)}
+    return {**kept, "state": RUNNING if desired.get(RESUMES) else STOPPED, _ENDED_BY: request_id}
 
 
 def _undone_topics(pipeline: str, plan: dict[str, Any] | None, snapshot: Definitions) -> list[Change]:
@@ -87,15 +106,17 @@ def _undone_topics(pipeline: str, plan: dict[str, Any] | None, snapshot: Definit
     return [] if script == body["script"] else [put(PIPELINE, pipeline, {**body, "script": script})]
 
 
-def _begun(pipeline: str, step: RewindStep, desired: dict[str, Any], snapshot: Definitions) -> dict[str, Any]:
-    body, earlier = deployed_body(snapshot, pipeline), desired.get(REWIND)
+def _begun(pipeline: str, step: RewindStep, desired: dict[str, Any], snapshot: Definitions) -> tuple[Change, ...]:
+    earlier = desired.get(REWIND)
     if desired.get(_ENDED_BY) == step.request_id:
         # An agent repeats a request whose answer it could not store.
         hint = f"see `rollforward status {pipeline}`"
         raise InvalidInput("this rewind has already ended", pipeline=pipeline, hint=hint)
-    if NEXT in body or revision_of(body) != step.revision or earlier != step.follows:
-        hint = "repeat the command"
-        raise Unavailable("the pipeline was changed while its rewind was planned", pipeline=pipeline, hint=hint)
+    if earlier != step.follows or (earlier or {}).get("leader"):
+        raise _changed(pipeline)
+    for name, revision in {pipeline: step.revision, **step.downstream}.items():
+        if NEXT in (body := deployed_body(snapshot, name)) or revision_of(body) != revision:
+            raise _changed(name)
     rewind = UnfinishedRewind(
         request=step.request,
         plan=None if earlier is None else earlier["plan"],
@@ -103,8 +124,29 @@ def _begun(pipeline: str, step: RewindStep, desired: dict[str, Any], snapshot: D
         began_at=time.time(),
         has_failed=False,
     )
-    resumes = {RESUMES: True} if desired.get("state") == RUNNING else {}
-    return {**desired, **resumes, "state": STOPPED, REWIND: rewind}
+    others = {name: _desired(snapshot, name) for name in (*(earlier or {}).get("downstream", ()), *step.downstream)}
+    for name, each in others.items():
+        if REWIND in each and each[REWIND].get("leader") != pipeline:
+            raise unfinished_error(name)
+    led: UnfinishedRewind = {**rewind, "plan": None, "leader": pipeline}
+    if others:
+        rewind["downstream"] = list(others)
+    return put(DESIRED, pipeline, _held(desired, rewind)), *(
+        put(DESIRED, name, _held(each, led)) for name, each in others.items()
+    )
+
+
+def _changed(pipeline: str) -> Unavailable:
+    return Unavailable(
+        "the pipeline was changed while its rewind was planned", pipeline=pipeline, hint="repeat the command"
+    )
+
+
+def require_droppable(pipeline: str, rewind: UnfinishedRewind | None) -> None:
+    """Raise `InvalidInput` if the pipeline is one of several in a rewind, which could then be neither finished nor ended."""
+    if rewind is not None and ("leader" in rewind or "downstream" in rewind):
+        hint = f"finish it with `rollforward rewind {pipeline}`, or give it up with --abandon"
+        raise InvalidInput("the pipeline is in an unfinished rewind with others", pipeline=pipeline, hint=hint)
 
 
 def require_allowed(statement: Statement, snapshot: Definitions, accepted: Accepted | None = None) -> None:
@@ -117,6 +159,9 @@ def require_allowed(statement: Statement, snapshot: Definitions, accepted: Accep
         affected = [statement.pipeline] if statement.kind in (START, GENERATION) else []
     else:
         affected = [change.name for change in accepted.changes if change.op == "put" and change.kind == PIPELINE]
+    for change in () if accepted is None else accepted.changes:
+        if change.op != "put" and change.kind == PIPELINE:
+            require_droppable(change.name, _desired(snapshot, change.name).get(REWIND))
     for pipeline in affected:
         rewind = (snapshot.get(DESIRED, pipeline) or {}).get(REWIND)
         if rewind is not None and not _is_part_of(rewind, statement):

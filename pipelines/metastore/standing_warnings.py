@@ -20,6 +20,8 @@ from statestore.errors import InvalidInput
 OWED_BACKFILL, UNSAFE_WRITE, LOST_CHECKPOINT = "owed-backfill", "unsafe-write", "lost-checkpoint"
 # A function has broken the promise of `--writes`, or another writer has.
 UNDECLARED_WRITE, OTHER_WRITER = "undeclared-write", "other-writer"
+# A query has yet to pass the versions that a rewind has undone in its source.
+UNDONE_VERSIONS = "undone-versions"
 # The options of a backfill that decide which rows its range means.
 _TARGET_OPTIONS = ("destination", "time_column")
 

@@ -92,7 +92,7 @@ class RewindStep:
     """A step of one `attempt` at a rewind: `BEGIN`, `PLAN` with the `plan`, `FAIL` or `END`.
 
     A begin has the `request`, and what it was checked against: the pipeline's `revision`, and the unfinished rewind
-    that it `follows`, if any.
+    that it `follows`, if any. It also has the revision of each `downstream` pipeline that it is to hold.
     """
 
     action: str
@@ -102,6 +102,7 @@ class RewindStep:
     revision: int = 0
     follows: Mapping[str, Any] | None = None
     plan: dict[str, Any] | None = None
+    downstream: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -54,6 +54,8 @@ class ReplayVerdict:
     can_remove_rows: a rewind restores its sink, unless there is a `sink_obstacle`, for which it is rejected.
     filters: a hash of the values in its conditions; empty if it has none, or if the hash is of other code.
     has_state: it needs a state store.
+    streams: its sources. Kafka's have no location, and count as one. None if its driver has not recorded them.
+    drops_late_rows: it has a watermark, behind which it ignores rows.
     """
 
     causes: tuple[Cause, ...] = ()
@@ -62,6 +64,8 @@ class ReplayVerdict:
     filters: str = ""
     sink_obstacle: str = ""
     has_state: bool = False
+    streams: tuple[TableRef, ...] | None = None
+    drops_late_rows: bool = False
 
     @property
     def against_backfills(self) -> tuple[Cause, ...]:
@@ -82,11 +86,14 @@ class ReplayVerdict:
 
     def to_json(self) -> dict[str, Any]:
         joins = [list(each) for each in self.joins]
-        return {**asdict(self), "causes": list(map(str, self.causes)), "joins": joins}
+        streams = None if self.streams is None else [list(each) for each in self.streams]
+        return {**asdict(self), "causes": list(map(str, self.causes)), "joins": joins, "streams": streams}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> ReplayVerdict:
         joins = tuple(TableRef(*each) for each in stored["joins"])
         causes = tuple(map(Cause, stored["causes"]))
-        optional = {name: stored[name] for name in ("sink_obstacle", "has_state") if name in stored}
+        optional = {name: stored[name] for name in ("sink_obstacle", "has_state", "drops_late_rows") if name in stored}
+        if stored.get("streams") is not None:
+            optional["streams"] = tuple(TableRef(*each) for each in stored["streams"])
         return cls(causes, joins, stored["can_remove_rows"], stored["filters"], **optional)

@@ -13,6 +13,8 @@ from pyspark.sql import SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from pipelines.spark.errors import JavaError
+from pipelines.spark.scala import sql_object
+from pipelines.spark.tuning import STATE_PARTITIONS
 from statestore.errors import Fenced
 from statestore.failpoints import reach
 
@@ -94,6 +96,17 @@ def finished_batches(query: StreamingQuery, *, after: int) -> list[dict[str, Any
         if "addBatch" in progress["durationMs"]:
             found.append(progress)
     return found[::-1]
+
+
+def first_batch_metadata(session: SparkSession, time_ms: int) -> dict[str, Any]:
+    """What Spark would store in the offset log with a new query's first batch. It fixes the formats of the state."""
+    settings = session._jsparkSession.cloneSession().conf()
+    # A query does this before its first batch.
+    if settings.get(STATE_PARTITIONS, None) is None:
+        settings.set(STATE_PARTITIONS, settings.get("spark.sql.shuffle.partitions"))
+    made = sql_object("execution.streaming.checkpointing.OffsetSeqMetadata").apply(0, time_ms, settings)
+    found: dict[str, Any] = json.loads(made.json())
+    return found
 
 
 def progress_settings(session: SparkSession) -> tuple[int, float]:

@@ -20,11 +20,11 @@ SNAPSHOT_PARTITIONS = "spark.databricks.delta.snapshotPartitions"
 _DELTA_DEFAULT = 50
 # Spark copies `spark.sql.shuffle.partitions` here at a query's first start, and stores this one in the checkpoint. With
 # it alone, joins with static tables and the statements of a `foreachBatch` function keep their partitions.
-_STATE_PARTITIONS = "spark.sql.streaming.internal.stateStore.partitions"
+STATE_PARTITIONS = "spark.sql.streaming.internal.stateStore.partitions"
 _USERS_PARTITIONS = (
     "spark.sql.shuffle.partitions",
     "spark.sql.adaptive.coalescePartitions.initialPartitionNum",
-    _STATE_PARTITIONS,
+    STATE_PARTITIONS,
 )
 _OFFSET_LOG = "spark.sql.streaming.offsetLog.formatVersion"
 
@@ -59,11 +59,11 @@ def with_state_partitions(session: SparkSession, partitions: int | None) -> Iter
     if partitions is None:
         yield
         return
-    session.conf.set(_STATE_PARTITIONS, partitions)
+    session.conf.set(STATE_PARTITIONS, partitions)
     try:
         yield
     finally:
-        session.conf.unset(_STATE_PARTITIONS)
+        session.conf.unset(STATE_PARTITIONS)
 
 
 def _stores_partitions(session: SparkSession) -> bool:

@@ -12,12 +12,16 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
+from pipelines.checkpoint import gaps
+from pipelines.checkpoint.gaps import Gap
 from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from pipelines.tables.delta import source as delta
 from pipelines.tables.delta.log import DeltaLog, existing_log, needs_name
+from pipelines.tables.delta.undone import gaps_from, last_kept
 from pipelines.tables.formats import CommitLog, format_named
 from statestore.errors import InvalidInput
 
@@ -25,6 +29,10 @@ from statestore.errors import InvalidInput
 WHOLE_TABLE = {"reservoirVersion": sys.maxsize}
 _DESCRIPTION = re.compile(r"DeltaSource\[(.+)\]")
 _Offset = Mapping[str, Any]
+_VERSION, _TIMESTAMP = "startingversion", "startingtimestamp"
+_FILE_SYSTEM_OPTIONS = ("fs.", "dfs.")
+# The options that limit a batch, and the value for the first that lifts the limit.
+BATCH_LIMITS, NO_LIMIT = ("maxFilesPerTrigger", "maxBytesPerTrigger"), str(2**31 - 1)
 
 
 class SourceTable:
@@ -57,6 +65,64 @@ class SourceTable:
         return delta.log_expiry_ms(self._log, next_version(offset))
 
 
+class TableStream:
+    """A query's source with these options, whose names are in lower case. Its table need not exist."""
+
+    def __init__(self, session: SparkSession, options: Mapping[str, str]) -> None:
+        self._session, self._options = session, options
+        self.path = options["path"]
+        own = {name: value for name, value in options.items() if name.startswith(_FILE_SYSTEM_OPTIONS)}
+        self._log = DeltaLog(session, path=self.path, options=own)
+
+    def start(self, first_end: _Offset) -> _Offset | None:
+        """Where the query began, given the end of its first batch; None if its options do not say."""
+        given = self._options.get(_VERSION, "").strip()
+        if given.isdecimal():
+            return gaps.before(first_end["reservoirId"], int(given))
+        if given or _TIMESTAMP in self._options:
+            return None
+        # Delta itself derives the version of the initial content in this way.
+        return gaps.before_content(
+            first_end["reservoirId"], next_version(first_end) - (not first_end["isStartingVersion"])
+        )
+
+    def gaps_ahead(self, offset: _Offset) -> list[Gap]:
+        """The undone versions that the query has not passed, oldest first. Before its first batch, `offset` is empty."""
+        if offset:
+            is_same = offset["reservoirId"] == self.table_id()
+            return (
+                [gap for gap in gaps_from(self._log, next_version(offset)) if not gap.is_passed(offset)]
+                if is_same
+                else []
+            )
+        first = self._starting_version()
+        return [] if first is None else gaps_from(self._log, first)
+
+    def table_id(self) -> str:
+        """The id by which offsets name the table."""
+        return str(self._log.snapshot().metadata().id())
+
+    def read_until_ms(self, offset: _Offset) -> int:
+        """When the newest version that the query has read was written; 0 if that is not known."""
+        return (offset and delta.commit_time_ms(self._log.folder, gaps.last_read(offset))) or 0
+
+    def _starting_version(self) -> int | None:
+        if (given := self._options.get(_VERSION, "").strip()).isdecimal():
+            return int(given)
+        if _TIMESTAMP not in self._options:
+            return None
+        time = F.unix_millis(F.lit(self._options[_TIMESTAMP]).try_cast("timestamp"))
+        (at_ms,) = self._session.range(1).select(time).collect()[0]
+        return None if at_ms is None else delta.first_version_since(self._log, at_ms)
+
+
+def undone_after(session: SparkSession, path: str, marked: int) -> tuple[str, int] | None:
+    """A table's id and the last version that a restore of the marked one keeps; None if no rows have changed since."""
+    log = DeltaLog(session, path=path)
+    kept = last_kept(log, marked)
+    return None if kept is None else (str(log.snapshot().metadata().id()), kept)
+
+
 def next_version(offset: _Offset) -> int:
     """The first version that is not wholly read."""
     return int(offset["reservoirVersion"])
@@ -66,7 +132,7 @@ def starts_at_end(format_name: str, options: Mapping[str, str]) -> bool:
     """Whether a stream without a checkpoint leaves out the rows that are there. One of an unknown format may."""
     found = format_named(format_name)
     if found.has_versions:
-        return options.get("startingversion", "").strip().lower() == "latest"
+        return options.get(_VERSION, "").strip().lower() == "latest"
     return found.log is CommitLog.NONE
 
 

@@ -1,11 +1,10 @@
-"""A lakehouse of bronze, silver and gold gets a backfill, a failing revision and a wrong one.
+"""A lakehouse of bronze, silver and gold gets a backfill, a failing revision, and a wrong one in each layer.
 
 It follows the guides "Backfill results", "Change a running pipeline" and "Undo a bad deploy". The scripts are in the
 folder `lakehouse`.
 """
 
 import shutil
-from datetime import UTC, datetime
 from pathlib import Path
 
 from deltalake import DeltaTable
@@ -66,8 +65,9 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
     user.run("rollforward start ingest")
     user.await_equal([("e", 10), ("e", 10), ("f", 20)], bronze)
 
-    report = user.run(f"rollforward deploy refine.py -p refine --packages {DELTA}")
-    assert "Undo of silver: not possible" in report and "needs --allow-repeats" in report
+    deploy_refine = f"rollforward deploy refine.py -p refine --packages {DELTA}"
+    report = user.run(f"{deploy_refine} --writes gold=tables/gold")
+    assert "Undo of silver: needs --downstream" in report and "per-write not possible removes the rows" in report
     user.run("rollforward start refine")
     user.await_equal([("north", 10), ("south", 20)], gold)
 
@@ -83,7 +83,7 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
 
     # Revision 2 of gold has a typo. The status names the line, and a revert lets the failed batch run again.
     edit("refine.py", 'F.sum("cents")', 'F.sum("cent")')
-    user.run(f"rollforward deploy refine.py -p refine --packages {DELTA} --replace")
+    user.run(f"{deploy_refine} --replace")
     order("g", "north", 100, "11:20")
     user.await_equal("failed", lambda: user.status("refine")["state"])
     report = user.read("rollforward status refine")
@@ -96,37 +96,47 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
     user.await_equal([("north", 112), ("south", 24)], gold)
 
     # Revision 2 of bronze takes the amounts for euros. Its wrong rows reach gold, but silver still knows order e.
-    all_was_well = datetime.now(UTC).isoformat()
     edit("ingest.py", '.select("order.*")', '.select("order.*").withColumn("cents", F.col("cents") * 100)')
     user.run(f"{deploy_ingest} --replace -- {broker}")
     order("e", "north", 10, "11:00")
     order("h", "south", 200, "11:30")
     user.await_equal([("north", 112), ("south", 20_024)], gold)
 
-    # No backfill can rewrite rows of these tables, and no rewind can take them back. Each attempt changes nothing.
+    # No backfill can rewrite rows of these tables, and a rewind has to take the readers along. Nothing is changed.
     before = everything()
     undo = "rollforward rewind ingest --before-revision 2 --revert --yes"
     for attempt, reason in {
-        backfill: "queries that stream from the sink would stop or get rows twice",
+        backfill: "rollforward rewind PIPELINE --at TIME --downstream",
         "rollforward backfill refine --query silver --from 2026-03-01 --to 2026-03-02": "cannot be recomputed",
-        undo: "other queries stream from the sink",
-        f"rollforward rewind refine --query silver --at {all_was_well} --yes": "other queries stream from the sink",
-        f"rollforward rewind refine --query gold --at {all_was_well} --yes": "would come twice",
+        undo: "refine.silver, refine.gold",
     }.items():
         assert reason in user.run(attempt, code=1)
         assert before == everything()
 
-    # So follow the hint: drop the readers, rewind bronze, and build silver and gold again.
-    user.run("rollforward stop refine")
-    user.run("rollforward drop refine")
-    for folder in ("tables/silver", "tables/gold", "checkpoints/silver", "checkpoints/gold"):
-        shutil.rmtree(folder)
-    report = user.run(undo)
-    assert "can be read with VERSION AS OF" in report and "Rewound ingest. It is running again" in report
+    report = user.run(f"{undo} --downstream")
+    assert "Rewound ingest. It is running again" in report and "Rewound refine. It is running again" in report
+    user.await_equal([("north", 112), ("south", 224)], gold)
+
+    # Revision 4 of silver loses the orders of one shop, and so gold lacks them too.
+    edit("refine.py", '.dropDuplicates(["order_id"])', '.dropDuplicates(["order_id"]).where("shop = \'north\'")')
+    user.run(f"{deploy_refine} --replace")
     order("i", "north", 400, "11:40")
-    user.run(f"rollforward deploy refine.py -p refine --packages {DELTA}")
-    user.run("rollforward start refine")
+    order("j", "south", 800, "11:50")
     user.await_equal([("north", 512), ("south", 224)], gold)
-    orders = [("b", 2), ("c", 4), ("e", 10), ("f", 20), ("g", 100), ("h", 200), ("i", 400)]
+    user.run("rollforward rewind refine --before-revision 4 --revert --downstream --yes")
+    edit("refine.py", ".where(\"shop = 'north'\")", "")
+    user.await_equal([("north", 512), ("south", 1024)], gold)
+
+    # Revision 6 of gold subtracts.
+    edit("refine.py", "gold.revenue + new.revenue", "gold.revenue - new.revenue")
+    user.run(f"{deploy_refine} --replace")
+    order("k", "north", 3, "12:00")
+    user.await_equal([("north", 509), ("south", 1024)], gold)
+    report = user.run("rollforward rewind refine --before-revision 6 --revert --downstream --yes")
+    assert f"Table file://{Path('tables/gold').absolute()}: rows written after the point are removed" in report
+    user.await_equal([("north", 515), ("south", 1024)], gold)
+
+    orders = [("b", 2), ("c", 4), ("e", 10), ("f", 20), ("g", 100), ("h", 200), ("i", 400), ("j", 800), ("k", 3)]
     assert orders == silver()
     assert sorted([*orders, ("e", 10), ("e", 10)]) == bronze()
+    user.await_equal("ok", lambda: user.status("refine")["verdict"]["health"])

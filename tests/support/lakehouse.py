@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from unittest.mock import patch
 
-from ops.undo import rewind
+from ops.undo import rewind, scripts
 from ops.undo.plan import Request
 from pipelines.admin.script_query import FoundQuery
 from pipelines.metastore.embedded import execute
@@ -124,7 +124,8 @@ class Lakehouse:
         self.settings = settings.model_copy(update={"snapshot_interval_s": 3600})
         self.session, self.folder, self._prefix = session, folder, prefix
         self._jobs, self._exits = {}, ExitStack()
-        self._exits.enter_context(patch.object(rewind, "ScriptProcess", self._process))
+        for module in (rewind, scripts):
+            self._exits.enter_context(patch.object(module, "ScriptProcess", self._process))
 
     def _process(self, _settings, row, *_others):
         return _Process(self._jobs[row.name])

@@ -16,6 +16,7 @@ from pipelines.admin.replay_start import MARGIN_MS, ReplayStart
 from pipelines.admin.script_query import FoundQuery
 from pipelines.checkpoint.entries import is_table_offset, parse_offset
 from pipelines.checkpoint.files import CheckpointFiles
+from pipelines.checkpoint.held import HeldCheckpoint
 from pipelines.checkpoint.move_back import MovableCheckpoint
 from pipelines.checkpoint.state import IncompleteState, UnknownState, operators_of
 from pipelines.checkpoint.state_folder import state_folder, work_folder
@@ -141,6 +142,8 @@ def restore_position(
     locations = _locations(found, position)
     checkpoint = MovableCheckpoint(found.session, locations.checkpoint)
     _require_own(found, checkpoint, locations, position, query_ids)
+    # Otherwise the next start would finish it, with the offsets from before this rewind.
+    HeldCheckpoint(found.session, locations.checkpoint).finish_jump()
     last = _last_offsets(checkpoint, batch, position)
     sink = open_folder(found.session, locations.file_sink) if locations.file_sink else None
     with opened_state(found.session, found.settings, position, verifies=False) as state:

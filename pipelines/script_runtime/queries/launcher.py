@@ -11,7 +11,7 @@ from typing import Any
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.streaming import DataStreamWriter
+from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 
 from pipelines.backfill.live import Backfill
 from pipelines.backfill.scripts.service import ScriptBackfills
@@ -34,6 +34,7 @@ from pipelines.metastore.pipeline_body import empty_body, revision_of
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
+from pipelines.metastore.standing_warnings import UNDONE_VERSIONS, StandingWarnings
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import deployed_body, find_body
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches
@@ -55,6 +56,7 @@ from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_buil
 from pipelines.script_runtime.queries.redirects import redirected
 from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
 from pipelines.script_runtime.queries.spark_points import SparkPoints, record_revision_without_points
+from pipelines.script_runtime.queries.undone_versions import UndoneVersions
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.catalyst import jvm
@@ -69,6 +71,7 @@ from pipelines.scripts.compiler.tuning import new_state_partitions
 from pipelines.scripts.deployment.declared_tables import tables_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.variables import Secrets, script_folder
+from pipelines.spark.frames import cloned
 from pipelines.spark.java import trigger_interval_s
 from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
@@ -159,8 +162,7 @@ class Launcher:
 
     def run(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
         """Register the query if it is new, and start it."""
-        if self._queries.is_signalled or self._queries.is_closing:
-            raise KeyboardInterrupt
+        self._require_wanted()
         for notice in planned.notices:
             log.warning(str(notice))
         if planned.is_new:
@@ -338,21 +340,21 @@ class Launcher:
             if start
             else latest.pinned(frame, self._first_offsets(planned.record))
         )
-        # In a clone, the script's own writer has the original's destination.
-        if pinned is not frame or cloning is not None:
-            native = stream_writer(pinned, writer)
-            if writer.trigger:
-                native.trigger(**writer.trigger)
-        location = None
+        location, undone = None, None
         if is_recoverable(writer):
             root = default_checkpoints(session, self._row.name, self._settings)
             location = own_checkpoint(session, writer) or default_checkpoint(
                 root, self._row.deployed_at, planned.record
             )
-            warning = self.checkpoints.check(frame, planned, location)
-            require_no_skipping(session, writer, location)
-            if warning is not None:
-                self.checkpoints.allow(warning)
+            undone = UndoneVersions(name, frame, location)
+            self._check_checkpoint(frame, planned, location)
+            pinned = undone.without_limits(pinned)
+        # In a clone, the script's own writer has the original's destination.
+        if pinned is not frame or cloning is not None:
+            native = stream_writer(pinned, writer)
+            if writer.trigger:
+                native.trigger(**writer.trigger)
+        if location is not None:
             native.option("checkpointLocation", location)
         open_sink(session, writer).before_stream()
         tables = self._function_tables(planned, session)
@@ -369,30 +371,21 @@ class Launcher:
         partitions = new_state_partitions(frame, location, self._script.tasks, self._settings)
         if partitions is not None:
             log.info("the query's new checkpoint is sized to Spark's cores", query=name, state_partitions=partitions)
+        if location is not None and undone is not None:
+            with with_state_partitions(session, partitions):
+                undone.cross(partial(self._start_once, pinned, planned, location, callback))
+            if undone.was_held:
+                self.writes.report_later(
+                    partial(StandingWarnings(self._registry.engine).end, self._row.name, name, UNDONE_VERSIONS)
+                )
         with (
             arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"),
             with_state_partitions(session, partitions),
         ):
-            if writer.table is None:
-                started = native.start()
-            else:
-                started = native.toTable(
-                    writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}}
-                )
+            started = _started(native, writer)
         if location is not None:
             self.checkpoints.started(session, planned, location, started.id)
-        interval_s = 0.0 if self._ignores_intervals else trigger_interval_s(session, writer.trigger)
-        context = session.sparkContext
-        query = SparkQuery(
-            self._queries,
-            planned.record,
-            started,
-            context,
-            self._secrets,
-            interval_s=interval_s,
-            is_continuous=writer.is_continuous,
-            initial=partial(initial_offsets, session, started),
-        )
+        query = self._spark_query(session, planned, started)
 
         def close() -> None:
             if callback is not None:
@@ -407,6 +400,49 @@ class Launcher:
             points.follow(lambda: query.activity.finished_batch)
         self.backfills.on_spark(frame, planned, started.id, query.execution, lambda: query.isActive)
         return query
+
+    def _check_checkpoint(self, frame: DataFrame, planned: PlannedQuery, location: str) -> None:
+        """Rebuild the checkpoint if it is lost, or raise `InvalidInput` if the query must not start from it."""
+        warning = self.checkpoints.check(frame, planned, location)
+        require_no_skipping(frame.sparkSession, planned.writer, location)
+        if warning is not None:
+            self.checkpoints.allow(warning)
+
+    def _spark_query(self, session: SparkSession, planned: PlannedQuery, started: StreamingQuery) -> SparkQuery:
+        return SparkQuery(
+            self._queries,
+            planned.record,
+            started,
+            session.sparkContext,
+            self._secrets,
+            interval_s=0.0 if self._ignores_intervals else trigger_interval_s(session, planned.writer.trigger),
+            is_continuous=planned.writer.is_continuous,
+            initial=partial(initial_offsets, session, started),
+        )
+
+    def _start_once(
+        self, frame: DataFrame, planned: PlannedQuery, location: str, callback: GuardedCallback | None
+    ) -> Callable[[], None]:
+        """See `StartOnce`. The script's listeners and its `awaitAnyTermination` do not notice this run."""
+        self._require_wanted()
+        session = cloned(frame.sparkSession)
+        native = stream_writer(jvm.frame_of(session, jvm.analyzed(frame)), planned.writer)
+        if callback is not None:
+            native.foreachBatch(working_for(planned.record.name)(callback))
+        started = _started(native.option("checkpointLocation", location).trigger(once=True), planned.writer)
+        query = self._spark_query(session, planned, started)
+        query.is_awaited = False
+        query.run(self._on_batch, lambda: None)
+
+        def await_end() -> None:
+            query.await_success()
+            self._require_wanted()
+
+        return await_end
+
+    def _require_wanted(self) -> None:
+        if self._queries.is_signalled or self._queries.is_closing:
+            raise KeyboardInterrupt
 
     def _begin_points(
         self, frame: DataFrame, planned: PlannedQuery, location: str, tables: FunctionTables | None
@@ -486,3 +522,9 @@ class Launcher:
             "observer": self.backfills.follow_calls(planned, self.writes.report_calls) if is_followed else None,
             "failed_writes": self.failed_writes.setdefault(query, FailedWrites(query, self._secrets.masked)),
         }
+
+
+def _started(native: DataStreamWriter, writer: Writer) -> StreamingQuery:
+    if writer.table is None:
+        return native.start()
+    return native.toTable(writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}})

@@ -135,12 +135,14 @@ class LiveQuery(StreamingQuery):
     """The base of the `StreamingQuery` objects that a script gets. Subclasses run the query.
 
     This class processes nothing, and is used as it is when a deploy inspects the script. `failure` is the exception
-    that ended the query, and `records` counts its input records.
+    that ended the query, and `records` counts its input records. Unless it `is_awaited`, only a failure of it ends
+    the script's `awaitAnyTermination`.
     """
 
     def __init__(self, queries: Queries, record: QueryRecord, name: str | None, identity: str) -> None:
         self.record = record
         self.records = 0
+        self.is_awaited = True
         self.failure: BaseException | None = None
         self.terminated_at: float | None = None
         self._queries, self._name = queries, name
@@ -181,9 +183,14 @@ class LiveQuery(StreamingQuery):
         queries = self._queries
         with queries.changed:
             self.failure, self._message, self.terminated_at = failure, message, time.monotonic()
-            if queries.last_terminated is None or failure is not None:
+            if (queries.last_terminated is None and self.is_awaited) or failure is not None:
                 queries.last_terminated = self
             queries.changed.notify_all()
+
+    def await_success(self) -> None:
+        """Wait for its end, and raise its error. The script does not count as waiting."""
+        self._await_end()
+        self.raise_failure()
 
     def _await_end(self) -> None:
         with self._queries.changed:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
+from contextlib import suppress
 from dataclasses import replace
 
 import structlog
@@ -18,6 +19,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pipelines.admin.on_spark.locations import locations_of
 from pipelines.admin.on_spark.points import SparkPosition, checkpoint_point_store
 from pipelines.checkpoint.entries import kafka_offsets
+from pipelines.checkpoint.gaps import Offset
 from pipelines.checkpoint.move_back import MovableCheckpoint, OffsetEntry
 from pipelines.checkpoint.state import IncompleteState
 from pipelines.config.masking import without_secrets
@@ -28,12 +30,13 @@ from pipelines.plan.replay import Cause
 from pipelines.script_runtime.queries.function_tables import FunctionTables
 from pipelines.script_runtime.queries.state_points import StatePoints
 from pipelines.scripts.compiler.catalyst import jvm
-from pipelines.scripts.compiler.catalyst.sources import has_state
+from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
 from pipelines.tables.base import TABLES
 from pipelines.tables.marks import mark_sink
+from pipelines.tables.sources import TableStream
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -208,6 +211,10 @@ class SparkPoints:
                     self._thin()
                 else:
                     self._read_compaction(self._planned.record.topics)
+                    if reason == STOP and self._planned.record.tables and not self._checkpoint.is_empty():
+                        # Its first batch may have failed at the rows that a rewind of its source is to remove.
+                        with suppress(IncompleteState):
+                            self._take_start(self._checkpoint.query_id())
         except Exception as error:
             # A missing point must not stop the query.
             cause = self._masked(cause_of(error))
@@ -225,15 +232,7 @@ class SparkPoints:
         if not (query_id := self._checkpoint.query_id()):
             raise InvalidInput("its checkpoint was deleted while it ran")
         self._compaction.store(self._open_store(query_id))
-        # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
-        started_ms, self._first_start_ms = self._first_start_ms, None
-        if (
-            started_ms is not None
-            and self._has_start()
-            and self._is_marked(-1)
-            and (start := self._checkpoint.before_first_batch())
-        ):
-            self._put(query_id, start, START, revision=0, at_ms=started_ms)
+        self._take_start(query_id)
         # Right after a rewind, the query is at the point that it went back to.
         if last.batch == self._batch and reason == REPLACEMENT:
             self._add_marks(query_id)
@@ -245,6 +244,19 @@ class SparkPoints:
             reach("spark-rebuild.before-stop-record")
             batch = last.batch if last.rewound_to is None else last.rewound_to
             self._open_store(query_id).record_stop(batch, self.start_id)
+
+    def _take_start(self, query_id: str) -> None:
+        # It gets one attempt: after a backfill the sink may no longer show its start, which must not block later points.
+        started_ms, self._first_start_ms = self._first_start_ms, None
+        if started_ms is None or not self._has_start() or not self._is_marked(-1):
+            return
+        sources = stream_sources(self._frame)
+
+        def table_start(source: int, first_end: Offset) -> Offset | None:
+            return TableStream(self._frame.sparkSession, sources[source][1]).start(first_end)
+
+        if (start := self._checkpoint.before_first_batch(table_start)) is not None:
+            self._put(query_id, start, START, revision=0, at_ms=started_ms)
 
     def _is_marked(self, batch: int) -> bool:
         return self._tables is None or self._tables.marks_after(batch) is not None

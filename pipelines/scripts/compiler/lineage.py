@@ -21,7 +21,7 @@ from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
 from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
-from pipelines.scripts.compiler.replay_differences import replay_causes
+from pipelines.scripts.compiler.replay_differences import drops_late_rows, replay_causes
 from pipelines.scripts.compiler.rewind_obstacle import rewind_obstacle
 from pipelines.scripts.deployment.declared_tables import tables_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script, SourceKind
@@ -102,7 +102,12 @@ def replay_verdict(
     obstacle = "" if sink is None else sink.why_not_restorable()
     filters, is_stateful = filter_fingerprint(frame), has_state(jvm.analyzed(frame))
     static = tuple(dict.fromkeys([*joins, *(TableRef(*each) for each in lookups)]))
-    return ReplayVerdict(causes, static, sink is not None, filters, obstacle, is_stateful)
+    streams = dict.fromkeys(
+        TableRef(masked(location_of(session, name, options.get("path", ""), None)), format_named(name).has_versions)
+        for name, options in stream_sources(frame)
+    )
+    is_timed = drops_late_rows(frame, writer.output_mode)
+    return ReplayVerdict(causes, static, sink is not None, filters, obstacle, is_stateful, tuple(streams), is_timed)
 
 
 def _stored_verdict(

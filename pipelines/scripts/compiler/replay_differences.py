@@ -24,13 +24,18 @@ def replay_causes(frame: DataFrame, output_mode: str) -> tuple[Cause, ...]:
         causes = [cause for node in streaming_nodes(plan) for cause in _of_operator(node, output_mode)]
         if Volatility(plan, of_static_sides=True).decides_rows:
             causes.append(Cause.CLOCK if Volatility(plan).decides_rows else Cause.STATIC_CLOCK)
-    # In complete mode, no row is late.
-    drops_late_rows = output_mode != "complete" and jvm.contains(plan, "EVENT_TIME_WATERMARK") and has_state(plan)
-    if drops_late_rows and any("maxoffsetspertrigger" in options for _, options in stream_sources(frame)):
+    drops_rows = drops_late_rows(frame, output_mode)
+    if drops_rows and any("maxoffsetspertrigger" in options for _, options in stream_sources(frame)):
         causes.append(Cause.RATE_LIMIT)
-    if drops_late_rows and _shares_watermark_with_table(frame):
+    if drops_rows and _shares_watermark_with_table(frame):
         causes.append(Cause.UNEVEN_SOURCES)
     return tuple(dict.fromkeys(causes))
+
+
+def drops_late_rows(frame: DataFrame, output_mode: str) -> bool:
+    """Whether the query ignores rows that are behind its watermark. In complete mode, no row is late."""
+    plan = jvm.analyzed(frame)
+    return output_mode != "complete" and jvm.contains(plan, "EVENT_TIME_WATERMARK") and has_state(plan)
 
 
 def _shares_watermark_with_table(frame: DataFrame) -> bool:

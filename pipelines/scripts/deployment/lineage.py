@@ -89,6 +89,25 @@ def stream_readers(rows: Iterable[PipelineDefinition], location: str) -> list[De
     return [each for each in deployed_queries(rows) if any(overlaps(table, location) for table in each.record.tables)]
 
 
+def restorable_outputs(record: QueryRecord) -> tuple[str, ...]:
+    """The locations from which a rewind of the query may remove rows."""
+    if record.declared.sink.is_batch_function:
+        return record.declared_tables
+    return record.outputs if record.verdict is None or record.verdict.can_remove_rows else ()
+
+
+def downstream_readers(rows: Sequence[PipelineDefinition], locations: Iterable[str]) -> list[DeployedQuery]:
+    """The queries that stream from these locations, then those that stream from their `restorable_outputs`, and so on."""
+    found: dict[str, DeployedQuery] = {}
+    pending = list(locations)
+    for location in pending:
+        for each in stream_readers(rows, location):
+            if each.name not in found:
+                found[each.name] = each
+                pending += restorable_outputs(each.record)
+    return list(found.values())
+
+
 def table_joiners(rows: Iterable[PipelineDefinition], location: str) -> list[DeployedQuery]:
     """The queries that are known to join the table or folder at `location`, or a part of it, as a static side."""
     joins = ((each, verdict.joins) for each in deployed_queries(rows) if (verdict := each.record.verdict) is not None)

@@ -15,6 +15,7 @@ from pipelines.spark.hadoop import Folder
 from pipelines.spark.java import items, java_causes, private_field
 from pipelines.spark.scala import is_instance, java_class, option, sql_object, substitution
 from pipelines.tables.catalog import load_table
+from pipelines.tables.owner import REWIND_NOTE
 
 _COMMITS_MAX = 1000
 # The setting from which a commit gets its `userMetadata`, unless the write has that option.
@@ -150,6 +151,7 @@ class Commit:
     rows: how many it wrote, if the log says.
     operation: such as WRITE or DELETE. `note` is its `userMetadata`.
     batches: the `txnVersion` of each application.
+    restored: for the commit of a rewind, the version whose rows it has brought back.
     """
 
     added: frozenset[str]
@@ -160,6 +162,7 @@ class Commit:
     operation: str = ""
     note: str = ""
     batches: Mapping[str, int] = field(default_factory=dict, hash=False)
+    restored: int | None = None
 
     @classmethod
     def parse(cls, lines: bytes) -> Commit:
@@ -175,7 +178,15 @@ class Commit:
         files = values("add", "path"), values("remove", "path")
         described = about.get("operation", ""), about.get("userMetadata", "")
         batches = {each["txn"]["appId"]: each["txn"].get("version", -1) for each in actions if "txn" in each}
-        return cls(*files, frozenset(batches), changes_rows, None if rows is None else int(rows), *described, batches)
+        restored = restored_version(about.get("userMetadata"), about.get("operationParameters"))
+        counted = None if rows is None else int(rows)
+        return cls(*files, frozenset(batches), changes_rows, counted, *described, batches, restored)
+
+
+def restored_version(note: str | None, parameters: Mapping[str, Any] | None) -> int | None:
+    """A commit's `restored`, given two fields of its `commitInfo`."""
+    version = (parameters or {}).get("version")
+    return int(version) if version is not None and (note or "").startswith(REWIND_NOTE) else None
 
 
 def commits_since(log: DeltaLog, application: str) -> list[Commit]:

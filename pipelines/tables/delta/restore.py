@@ -138,7 +138,9 @@ class DeltaRestore:
             self._require_removable(now)
             actions = self._actions(mark, commits, now, spared=self._foreign_appends(mark, owner, commits))
             actions += self._lowered_versions(mark, commits)
-            if not actions:
+            # Even a commit without actions tells the table's readers which versions to pass over.
+            last = [commit for commit in commits.values() if commit.changes_rows or commit.restored is not None][-1]
+            if not actions and last.restored == mark["version"]:
                 return _NOTHING
             operation = sql_class("delta.DeltaOperations$Restore")(option(mark["version"]), option())
             reach("sink.before-restore")

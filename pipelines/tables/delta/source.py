@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlparse
 
-from pyspark.sql import Row, SparkSession
-from pyspark.sql import functions as F
+from pyspark.sql import Row
 
-from pipelines.spark.hadoop import Folder, glob_escaped, in_parallel
+from pipelines.spark.hadoop import Folder, in_parallel
 from pipelines.spark.java import called
 from pipelines.tables.delta.log import DeltaLog, deletion_vector_url
+from pipelines.tables.delta.undone import gaps_from, log_actions
 
 _FILE = "STRUCT<path: STRING, dataChange: BOOLEAN, deletionVector: STRUCT<storageType: STRING, pathOrInlineDv: STRING>>"
 _ACTIONS = f"add {_FILE}, remove {_FILE}, cdc STRUCT<path: STRING>, metaData STRUCT<schemaString: STRING>"
@@ -68,6 +69,12 @@ def commit_time_ms(table: Folder, version: int) -> int | None:
     return None if status is None else status[1]
 
 
+def first_version_since(log: DeltaLog, at_ms: int) -> int:
+    """The first version that was written at this time or later. It may be the next one."""
+    versions = range(log.snapshot().version() + 1)
+    return bisect_left(versions, at_ms, key=lambda version: commit_time_ms(log.folder, version) or 0)
+
+
 def log_expiry_ms(log: DeltaLog, version: int) -> int | None:
     """From when Delta's cleanup may delete this version from the log; None if it never does, or has no such version."""
     now = log.snapshot()
@@ -98,7 +105,7 @@ def why_unreadable(log: DeltaLog, flags: Collection[str], start: Mapping[str, An
     first, now = start["reservoirVersion"], log.snapshot()
     if first > now.version():
         return ""
-    commits = _read_commits(log.session, log.folder, first, now.version())
+    commits = _read_commits(log, first, now.version())
     if first < log.java.history().getEarliestRecreatableCommit() or len(commits) <= now.version() - first:
         return f"its log no longer goes back to version {first}"
     schemas = {each.schema for each in commits.values() if each.schema}
@@ -106,6 +113,10 @@ def why_unreadable(log: DeltaLog, flags: Collection[str], start: Mapping[str, An
         schemas.add(called(log.java, "getSnapshotAt", first).metadata().schemaString())
     if not all(_is_readable_as(json.loads(each), json.loads(now.metadata().schemaString())) for each in schemas):
         return f"a column was dropped, renamed or given another type after version {first}"
+    for gap in (each for each in gaps_from(log, first) if not each.is_passed(start)):
+        if gap.is_entered(start):
+            return "the query had read rows by then that a rewind of the table has undone"
+        commits = {version: commit for version, commit in commits.items() if not gap.kept < version <= gap.last}
     if start["isStartingVersion"]:
         # The stream is within the table's content at that version, so it does not read that commit.
         del commits[first]
@@ -119,15 +130,11 @@ def why_unreadable(log: DeltaLog, flags: Collection[str], start: Mapping[str, An
     return ""
 
 
-def _read_commits(session: SparkSession, table: Folder, first: int, last: int) -> dict[int, _Commit]:
+def _read_commits(log: DeltaLog, first: int, last: int) -> dict[int, _Commit]:
     """The commits in this range that the log still has. Spark reads them, since a week can have very many."""
-    pattern = f"{glob_escaped(table.url('_delta_log'))}/{'[0-9]' * 20}.json"
-    name = F.col("_metadata.file_name")
-    actions = session.read.schema(_ACTIONS).json(pattern, mode="FAILFAST")
-    actions = actions.where(name.between(f"{first:020}.json", f"{last:020}.json")).select(name, "*")
     commits: dict[int, _Commit] = {}
-    for file_name, add, remove, change, metadata in actions.toLocalIterator():
-        commit = commits.setdefault(int(file_name.removesuffix(".json")), _Commit())
+    for version, add, remove, change, metadata in log_actions(log, _ACTIONS, first, last).toLocalIterator():
+        commit = commits.setdefault(version, _Commit())
         if add and add.dataChange:
             commit.added |= _files_of(add)
         if remove:

@@ -27,6 +27,7 @@ from tests.support.repairs.histories import (
 from tests.support.repairs.lake import Lake
 from tests.support.repairs.shapes import CHANGING, HOUR_S, REWIND, SCALES, SHAPES, SINGLE, Record
 from tests.support.sinks import DELTA_OPTIONS, delta_jars
+from tests.support.waiting import await_
 from tests.support.warm_scripts import WarmScripts
 
 ALL_HOURS = range(ROUNDS + 1)
@@ -77,13 +78,19 @@ def rewind_culprits(lake, history):
     if history.is_stopped:
         lake.stop()
     for names in ((), history.culprits):
-        request = Request(before_revision=2, reverts=history.reverts, queries=names)
-        if is_rewound := is_done(lake, partial(lake.rewind, request), history.against_rewind(names)):
+        request, reasons = (
+            Request(before_revision=2, reverts=history.reverts, queries=names),
+            history.against_rewind(names),
+        )
+        if not reasons and any(history.queries[each].needs_downstream for each in history.culprits):
+            lake.require_rejected(partial(lake.rewind, request), ["stream from the sink", "--downstream"])
+        if is_rewound := is_done(lake, partial(lake.rewind, replace(request, downstream=True)), reasons):
             break
     if history.is_stopped:
         lake.start()
     lake.catch_up()
     owing = [history.backfilled[0]] if is_rewound and history.backfilled else []
+    await_("the readers' warnings to end", lambda: all(each.kind == OWED_BACKFILL for each in lake.warnings()))
     assert owing == [each.query for each in lake.warnings()]
     lake.run_owed_backfills()
     return is_rewound

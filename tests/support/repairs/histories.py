@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from tests.support.repairs.shapes import BACKFILL, DROPS, HOUR_S, REWIND, SCALES, SHAPES, SHOPS, Record
 
-USUAL_SEEDS, FULL_SEEDS = "1526", "320,543,872,1094,1454,1616,1639,2298,2466,2513,2906"
+USUAL_SEEDS, FULL_SEEDS = "1419", "364,512,688,695,769,824,904,919,1529,3615,4758"
 # 2026-03-01T00:00 UTC. Hours are counted from here.
 START_S = 1_772_323_200
 # After the good rounds, a watermark has closed the first of these hours, and not the second, which is complete.
@@ -66,7 +66,8 @@ def history_of(seed):
     count = max(1, draw.choice((2, 3)) - sum(len(SHAPES[each]) for each in shapes))
     shapes += draw.sample(list(filter(is_rewindable, SHAPES)), count)
     draw.shuffle(shapes)
-    repair = draw.choice((REWIND, REWIND, BACKFILL))
+    possible = {each for shape in shapes for query in SHAPES[shape] for each in query.repairs}
+    repair = draw.choice([each for each in (REWIND, REWIND, BACKFILL) if each in possible])
     suspects = [query for shape in shapes for query in SHAPES[shape] if repair in query.repairs]
     culprits = [each for each in suspects if draw.random() < 0.6] or [draw.choice(suspects)]
     able = [each.name for each in culprits if _allows_any_backfill(each)]

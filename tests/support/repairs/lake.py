@@ -16,7 +16,7 @@ from ops.scripts.deploy import deploy_script
 from ops.undo.queries import queries_of
 from ops.undo.rewind import preview, rewind
 from pipelines.metastore.deploy import log_of
-from pipelines.metastore.standing_warnings import StandingWarnings
+from pipelines.metastore.standing_warnings import UNDECLARED_WRITE, StandingWarnings
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.scripts.compiler.lake import stays_on_engine
 from pipelines.scripts.deployment.definition import Request
@@ -24,7 +24,19 @@ from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from tests.support.repairs.histories import START_S
 from tests.support.repairs.scripts import script_of
-from tests.support.repairs.shapes import DATABASE, FILES, FOLLOWING, HOUR_S, SHOPS, SINGLE, SKEWED
+from tests.support.repairs.shapes import (
+    ADD,
+    APPEND_AND_ADD,
+    DATABASE,
+    DELTA,
+    FILES,
+    FOLLOWING,
+    FUNCTIONS,
+    HOUR_S,
+    SHOPS,
+    SINGLE,
+    SKEWED,
+)
 
 _COLUMNS = "ts timestamp, shop string, amount long"
 _PARTITIONS = 3
@@ -45,8 +57,9 @@ class Lake:
         with closing(sqlite3.connect(folder / "sums.db")) as database:
             database.execute("CREATE TABLE sums (second, shop, amount, PRIMARY KEY (second, shop))")
         for query in queries:
-            if query.upstream:
-                session.sql(f"CREATE TABLE delta.`{self._table(query.upstream)}` ({_COLUMNS}) USING delta")
+            merged = {ADD: query.name, APPEND_AND_ADD: f"{query.name}_totals"}.get(query.sink)
+            for table in filter(None, (query.upstream, merged)):
+                session.sql(f"CREATE TABLE delta.`{self._table(table)}` ({_COLUMNS}) USING delta")
             if query.joins:
                 self.add_shops(query.joins, SHOPS)
 
@@ -92,7 +105,8 @@ class Lake:
         file = self._folder / f"{pipeline}.py"
         file.write_text(script_of(queries, bugs, **constants))
         idempotent = tuple(f"{each.name}=ts,shop" for each in queries if each.sink == DATABASE)
-        request = Request(pipeline, file, replaces=replaces, idempotent=idempotent)
+        tables = {each.name: (str(self._table(each.name)),) for each in queries if each.sink in FUNCTIONS}
+        request = Request(pipeline, file, replaces=replaces, idempotent=idempotent, written_tables=tables)
         deploy_script(request, self._settings, self._registry)
 
     def start(self):
@@ -173,7 +187,7 @@ class Lake:
         if query.sink == DATABASE:
             with closing(sqlite3.connect(self._folder / "sums.db")) as database:
                 return sorted(database.execute("SELECT * FROM sums"))
-        reader = self._session.read.format(query.sink)
+        reader = self._session.read.format(DELTA if query.sink in FUNCTIONS else query.sink)
         rows = (reader.schema(_COLUMNS) if query.sink == FILES else reader).load(str(self._table(name)))
         return sorted(map(tuple, rows.selectExpr("unix_seconds(ts)", "shop", "amount").collect()))
 
@@ -187,7 +201,8 @@ class Lake:
             assert right == found, f"{name} has {found}, and should have {right}"
 
     def warnings(self):
-        return StandingWarnings(self._registry.engine).of(self.row)
+        """Those about rows. A function that forgets a table has another one for as long as it runs."""
+        return [each for each in StandingWarnings(self._registry.engine).of(self.row) if each.kind != UNDECLARED_WRITE]
 
     def first_ms(self):
         """The time by which each query of the stopped pipeline had its point before the first record."""

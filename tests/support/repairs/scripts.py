@@ -1,11 +1,12 @@
 """Writes the PySpark script of some queries of `shapes`."""
 
-from tests.support.repairs.shapes import BUGS, DATABASE
+from tests.support.repairs.shapes import BUGS, DATABASE, FUNCTIONS
 
 _BEGINNING = """
 import sqlite3
 from contextlib import closing
 from datetime import datetime
+from functools import partial
 
 from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
@@ -41,6 +42,24 @@ def upsert(batch, batch_id):
         database.executemany("REPLACE INTO sums VALUES (?, ?, ?)", rows)
 
 
+def append(name, batch, batch_id):
+    batch.write.format("delta").mode("append").save(f"{FOLDER}/tables/{name}")
+
+
+def add(name, batch, batch_id):
+    hours = batch.groupBy(F.date_trunc("hour", "ts").alias("ts"), "shop").agg(F.sum("amount").alias("amount"))
+    hours.createOrReplaceTempView("hours")
+    batch.sparkSession.sql(
+        f"MERGE INTO delta.`{FOLDER}/tables/{name}` t USING hours h ON t.ts = h.ts AND t.shop = h.shop "
+        "WHEN MATCHED THEN UPDATE SET amount = t.amount + h.amount WHEN NOT MATCHED THEN INSERT *"
+    )
+
+
+def append_and_add(name, batch, batch_id):
+    append(name, batch, batch_id)
+    add(f"{name}_totals", batch, batch_id)
+
+
 class Reminders(StatefulProcessor):
     def init(self, handle):
         self.handle = handle
@@ -68,6 +87,8 @@ def _statement(query, bug):
     source = f'topic("{query.topic}"{limit})' if query.topic else f'changes("{query.upstream}")'
     if query.sink == DATABASE:
         sink = '.outputMode("update").foreachBatch(upsert).start()'
+    elif query.sink in FUNCTIONS:
+        sink = f'.foreachBatch(partial({query.sink}, "{query.name}")).start()'
     else:
         sink = f'.format("{query.sink}").start(f"{{FOLDER}}/tables/{query.name}")'
     return f'writer({source}{bug}{query.steps}, "{query.name}"){sink}'

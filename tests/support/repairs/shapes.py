@@ -12,6 +12,8 @@ HOUR_S = 3600
 # Longer than a round of input, so that no row is late. Half a minute keeps the watermark off the records' times.
 DELAY_S = HOUR_S + 330
 DELTA, FILES, DATABASE = "delta", "parquet", "database"
+# The functions of `scripts.py` that write a Delta table. `APPEND_AND_ADD` writes a second one, which is not declared.
+APPEND, ADD, APPEND_AND_ADD = FUNCTIONS = "append", "add", "append_and_add"
 # The topics get the same records: spread over three partitions, in one, each round in one of three, and spread again
 # but only after the others were processed.
 SPREAD, SINGLE, SKEWED, FOLLOWING = "spread", "single", "skewed", "following"
@@ -73,6 +75,7 @@ class Query:
     against_rewrite: the same, for a backfill that does more than add rows.
     repairs: those that a history may choose for a bug in this query.
     is_placed_on_engine: although it has no state, as release 0.4 did.
+    needs_downstream: a rewind of it without `--downstream` must be rejected, if a bug has written rows since the point.
     """
 
     name: str
@@ -89,6 +92,7 @@ class Query:
     repairs: tuple[str, ...] = field(default=(REWIND, BACKFILL), repr=False)
     is_placed_on_engine: bool = False
     is_in_other_pipeline: bool = False
+    needs_downstream: bool = False
 
 
 _WATERMARK = f'.withWatermark("ts", "{DELAY_S} seconds")'
@@ -122,9 +126,16 @@ _ORDERS = Query(
     against_rewind=_CHANGED_JOIN,
     repairs=(),
 )
-_BRONZE = Query(
-    "bronze", sink=DELTA, against_rewind=r"stream from the sink.*\.silver", against_rewrite=r"rewrite.*\.silver"
-)
+_BRONZE = Query("bronze", sink=DELTA, needs_downstream=True, against_rewrite=r"rewrite.*\.silver")
+
+
+def _written_by(function, name, **fields):
+    return Query(name, sink=function, repairs=(REWIND,), **fields)
+
+
+def _reader(name, upstream, steps="", model=list, **fields):
+    return Query(name, steps, model, topic="", upstream=upstream, repairs=(), **fields)
+
 
 # By name, the queries of each shape. Those that depend on the clock or on chance keep all rows, so that a model can
 # predict them; a repair cannot know that.
@@ -158,5 +169,16 @@ SHAPES = {
     "join of a changed table": _joining("moved", CHANGING, against_rewind=_CHANGED_JOIN),
     "join of a query's table": (_CUSTOMERS, _ORDERS),
     "join from another pipeline": (_CUSTOMERS, replace(_ORDERS, is_in_other_pipeline=True)),
-    "chain of tables": (_BRONZE, Query("silver", sink=DELTA, topic="", upstream="bronze", repairs=())),
+    "chain of tables": (_BRONZE, _reader("silver", "bronze", sink=DELTA)),
+    "declared function that adds": (_written_by(ADD, "added", model=_sums),),
+    "declared function on the engine": (_written_by(APPEND, "firsts", steps=_DEDUPLICATED, model=_distinct),),
+    "function that forgets a table": (_written_by(APPEND_AND_ADD, "forgetful", against_rewind="not declared"),),
+    "chain from a function to another pipeline": (
+        _written_by(APPEND, "raw", needs_downstream=True),
+        _reader("totals", "raw", model=_sums, sink=ADD, is_in_other_pipeline=True),
+    ),
+    "chain to a window": (
+        _written_by(DELTA, "events", needs_downstream=True),
+        _reader("windows", "events", _HOURLY, _closed_sums),
+    ),
 }

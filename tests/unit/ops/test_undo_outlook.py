@@ -66,7 +66,10 @@ def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
 
 def test_the_queries_of_other_pipelines_count():
     reader, joiner = query("r", sources=(("table", LAKE),)), query("j", joins=(TableRef(f"{LAKE}/day=1"),))
-    assert "its sink is the source of silver.r" == outlook(query(), others=[pipeline("silver", reader)]).obstacle
+    read = outlook(query(), others=[pipeline("silver", reader)])
+    assert "needs --downstream, because its sink is the source of silver.r" == read.describe()
+    stuck = replace(reader, rewind_obstacle="it has a continuous trigger")
+    assert "silver.r cannot be rewound" in outlook(query(), others=[pipeline("silver", stuck)]).obstacle
     assert "its sink is also written by shop.w" == outlook(query(), query("w", outputs=(LAKE,))).obstacle
     assert ["--allow-differences gold.j"] == outlook(query(), others=[pipeline("gold", joiner)]).to_json()["needs"]
 

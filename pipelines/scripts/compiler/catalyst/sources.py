@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+
 from pyspark.sql import DataFrame
 
 from pipelines.scripts.compiler.catalyst import jvm
@@ -21,6 +23,29 @@ def stream_sources(frame: DataFrame) -> list[tuple[str, dict[str, str]]]:
 def sources_by_watermark(frame: DataFrame) -> list[list[tuple[str, dict[str, str]]]]:
     """For each `withWatermark`, the `stream_sources` whose rows advance it."""
     return [_sources_below(node) for node in streaming_nodes(_inlined(frame)) if jvm.kind(node) == "EventTimeWatermark"]
+
+
+def with_options(frame: DataFrame, is_meant: Callable[[str], bool], options: Mapping[str, str | None]) -> DataFrame:
+    """The frame with these options on the sources whose format `is_meant`. None removes an option."""
+    plan = jvm.analyzed(frame)
+    leaves = [leaf for leaf in jvm.items(plan.collectLeaves()) if leaf.isStreaming() and is_meant(_source(leaf)[0])]
+    changed = {leaf: _with_options(leaf, options) for leaf in leaves}
+    return jvm.frame_of(frame.sparkSession, plan.transformUp(jvm.substitution(changed)))
+
+
+def _with_options(leaf: jvm.Plan, options: Mapping[str, str | None]) -> jvm.Plan:
+    def merged(given: Mapping[str, str]) -> dict[str, str]:
+        kept = {name: value for name, value in given.items() if name.lower() not in map(str.lower, options)}
+        return kept | {name: value for name, value in options.items() if value is not None}
+
+    if jvm.kind(leaf) == "StreamingRelation":
+        given = {pair._1(): pair._2() for pair in jvm.items(leaf.dataSource().options())}
+        return jvm.copied(leaf, dataSource=jvm.copied(leaf.dataSource(), options=jvm.substitution(merged(given))))
+    extra = jvm.sql_class("util.CaseInsensitiveStringMap")(merged(leaf.extraOptions().asCaseSensitiveMap()))
+    fallback = leaf.v1Relation()
+    if fallback.isDefined():
+        fallback = jvm.option(_with_options(fallback.get(), options))
+    return jvm.copied(leaf, extraOptions=extra, v1Relation=fallback)
 
 
 def _inlined(frame: DataFrame) -> jvm.Plan:

@@ -39,7 +39,7 @@ def save(batch, batch_id):
 
 options = {{"kafka.bootstrap.servers": "{servers}", "subscribe": "{topic}", "startingOffsets": "earliest"}}
 rows = SparkSession.builder.getOrCreate().readStream.format("kafka").load(**options)
-rows = rows.selectExpr("bigint(string(value)) * {factor} AS n").dropDuplicates()
+rows = rows.select("value").dropDuplicates().selectExpr("bigint(string(value)) * {factor} AS n")
 rows.writeStream.queryName("save").foreachBatch(save).start().awaitTermination()
 """
 

@@ -1,0 +1,74 @@
+"""Finds the versions of a Delta table that rewinds have undone. Its log has all that this needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from pipelines.checkpoint.gaps import Gap
+from pipelines.spark.hadoop import glob_escaped, in_parallel
+from pipelines.tables.delta.log import Commit, DeltaLog, restored_version
+
+# For more commits than this, a Spark job is faster.
+_READ_SINGLY_MAX = 300
+_ABOUT = "commitInfo STRUCT<userMetadata: STRING, operationParameters: MAP<STRING, STRING>>"
+
+
+def gaps_from(log: DeltaLog, first: int) -> list[Gap]:
+    """The gaps that end at this version or later, oldest first."""
+    newest = int(log.snapshot().version())
+    gaps: list[Gap] = []
+    for restore, restored in sorted(_restores(log, max(first, 0), newest).items(), reverse=True):
+        # A later rewind may have undone this one too.
+        if restore <= newest:
+            versions = range(restored + 1, restore + 1)
+            gaps[:0] = _gaps_of(dict(zip(versions, in_parallel(log.commit, versions), strict=True)), restore)
+            newest = restored
+    return [gap for gap in gaps if gap.last >= first]
+
+
+def last_kept(log: DeltaLog, marked: int) -> int | None:
+    """The last version that has the rows of the marked one, if a later version has others."""
+    for version in range(marked + 1, log.snapshot().version() + 1):
+        if (commit := log.commit(version)) is None or commit.changes_rows:
+            return version - 1
+    return None
+
+
+def log_actions(log: DeltaLog, schema: str, first: int, last: int) -> DataFrame:
+    """The `version` and these actions of the commits in this range that the log still has."""
+    pattern = f"{glob_escaped(log.folder.url('_delta_log'))}/{'[0-9]' * 20}.json"
+    name = F.col("_metadata.file_name")
+    actions = log.session.read.schema(schema).options(**log.folder.options).json(pattern, mode="FAILFAST")
+    actions = actions.where(name.between(f"{first:020}.json", f"{last:020}.json"))
+    return actions.select(F.substring(name, 1, 20).cast("long").alias("version"), "*")
+
+
+def _restores(log: DeltaLog, first: int, last: int) -> dict[int, int]:
+    """For each commit of a rewind, the version that it has restored."""
+    if last - first < _READ_SINGLY_MAX:
+        versions = range(first, last + 1)
+        found = [None if commit is None else commit.restored for commit in in_parallel(log.commit, versions)]
+        pairs = list(zip(versions, found, strict=True))
+    else:
+        rows = log_actions(log, _ABOUT, first, last).where(F.col("commitInfo.operationParameters.version").isNotNull())
+        pairs = [(version, restored_version(*about)) for version, about in rows.collect()]
+    return {version: restored for version, restored in pairs if restored is not None}
+
+
+def _gaps_of(commits: Mapping[int, Commit | None], restore: int) -> Iterator[Gap]:
+    """One restore has several gaps if it has spared what other writers appended during the rewind."""
+    removed = {path for commit in commits.values() if commit is not None for path in commit.removed}
+    undone: list[int] = []
+    for version, commit in commits.items():
+        if commit is not None and commit.restored is None and not commit.changes_rows:
+            continue
+        is_append = commit is not None and commit.restored is None and not commit.removed
+        if commit is None or not is_append or not removed.isdisjoint(commit.added):
+            undone.append(version)
+        elif undone:
+            yield Gap(undone[0] - 1, undone[-1], restore)
+            undone = []
+    yield Gap(undone[0] - 1, undone[-1], restore)
