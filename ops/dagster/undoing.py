@@ -22,6 +22,7 @@ from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import progress_log, tag_run
 from ops.machine.environment import settings_now
 from pipelines.metastore.registry import PipelineDefinition
+from pipelines.scripts.deployment.lineage import downstream_readers, records_of, restorable_outputs
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
             lossy = f", and accept that {', '.join(plan.differs)} can lose rows" if plan.differs else ""
             _report_preview(context, plan.lines(), f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})")
             return plan.to_json()
-        _before_change(context, row)
+        _before_change(context, row, _downstream_of(work, row) if config.downstream else ())
         done = Rewind(request).run(work, config.previewed_revision or None)
     _report(context, "rewound", [*done.plan.lines(), *done.lines()])
     return done.to_json()
@@ -149,9 +150,17 @@ def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object)
     return {name: value for name, value in fields.items() if value}
 
 
-def _before_change(context: dg.OpExecutionContext, row: PipelineDefinition) -> None:
-    """Keep the sensors away from the pipeline."""
-    if row.is_wanted:
+def _downstream_of(work: "Work", row: PipelineDefinition) -> list[PipelineDefinition]:
+    rows = work.registry.pipelines()
+    readers = downstream_readers(rows, (each for record in records_of(row) for each in restorable_outputs(record)))
+    return [each for each in rows if any(reader.pipeline == each.name for reader in readers)]
+
+
+def _before_change(
+    context: dg.OpExecutionContext, row: PipelineDefinition, others: Sequence[PipelineDefinition] = ()
+) -> None:
+    """Keep the sensors away from the pipeline. The run may also start the `others`."""
+    if any(each.is_wanted for each in (row, *others)):
         require_lasting_machine(context.instance)
     tag_run(context, row.name)
 

@@ -13,7 +13,7 @@ from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
 from pipelines.metastore.progress import QueryProgress, Trouble, hang_of, progress_of, report_of
 from pipelines.metastore.registry import DEAD, FINISHED, RUNNING, STOPPED, BatchRow, DriverRow, Registry
-from pipelines.scripts.deployment.declared_tables import writes_advice
+from pipelines.scripts.deployment.declared_tables import Targets, writes_advice
 from pipelines.scripts.deployment.differences import difference_warning
 
 HEARTBEAT_STALE_S = 15.0
@@ -96,13 +96,20 @@ def status(registry: Registry, name: str) -> PipelineStatus:
     row = registry.pipeline(name)
     driver = relevant_driver(registry.driver(name), row.deployed_at)
     found = _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
-    return replace(found, queries=() if row.script is None else tuple(map(_query_status, row.script["queries"])))
+    return replace(found, queries=() if row.script is None else query_statuses(row.script["queries"]))
+
+
+def query_statuses(queries: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any], ...]:
+    """What `status` says of each query, given the stored records of a script."""
+    targets = {each["name"]: Targets(each.get("declared_tables", ()), each.get("seen_targets", ())) for each in queries}
+    return tuple(
+        {**_query_status(each), "undo_advice": writes_advice(each["name"], targets) or None} for each in queries
+    )
 
 
 def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
     shown = {field: query[field] for field in ("engine", "state", "sink", "guarantee")}
     shown |= zip(("sink", "state"), query.get("in_use") or query.get("locations", ()), strict=False)
-    advice = writes_advice(query["name"], query.get("declared_tables", ()), query.get("seen_targets", ()))
     repeated = sum(count for _, _, count in query.get("repeated_writes", ()))
     return {
         "query": query["name"],
@@ -110,7 +117,6 @@ def _query_status(query: Mapping[str, Any]) -> dict[str, Any]:
         "steps": query.get("steps") or None,
         "repeated_writes": repeated,
         "difference": difference_warning(query["name"], query.get("differences")) or None,
-        "undo_advice": advice or None,
     }
 
 

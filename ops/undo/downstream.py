@@ -23,20 +23,29 @@ from pipelines.plan.refs import overlaps
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS
 from pipelines.scripts.deployment.lineage import definitions_with, restorable_outputs, stream_readers
-from pipelines.tables.formats import format_named
+from pipelines.tables.formats import SKIP_CHANGES, format_named
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import PointEntry, RestorePoint
 
 _SEVERAL = "it has a watermark, and the sources of {} get the replay at different times"
 _LIMITED = "it has a watermark, and the maxOffsetsPerTrigger of {} can put the replay of its partitions out of order"
+_FUNCTION = (
+    "it has a watermark, and the function of {} may write one large batch in several commits that overlap in time"
+)
+_SKIPS = "it sets skipChangeCommits, and the replay can add rows to {} in the same commit that changes others"
 
 
 class Undone(NamedTuple):
-    """A table or folder from which the rewind removes rows. For a Delta table, they follow the version `kept`."""
+    """A table or folder from which the rewind removes rows. For a Delta table, they follow the version `kept`.
+
+    has_changes: some of the later commits were no plain appends.
+    """
 
     location: str
     table_id: str = ""
     kept: int = -1
+    has_changes: bool = False
+    url: str = ""
 
     def was_read(self, line: str) -> bool:
         """Whether a source with this line in the offset log has read any of those rows."""
@@ -110,6 +119,10 @@ def plan_members(
             member.reader = ReaderPlan(
                 query.name, tuple(dict.fromkeys(each.location for each in sources)), _has_run(query)
             )
+        if member.reader is not None and member.plan is not None:
+            skipped = [each.location for each in sources if each.has_changes and _skips_changes(query, each.location)]
+            differences = tuple(Difference(query.full_name, _SKIPS.format(each)) for each in dict.fromkeys(skipped))
+            member.reader = replace(member.reader, differences=differences)
     for member in members:
         if member.reader is not None and _verdict(member.query, scripts).drops_late_rows:
             _protect_watermark(member, scripts)
@@ -117,6 +130,10 @@ def plan_members(
 
 def _reads(query: RewindableQuery, location: str) -> bool:
     return any(overlaps(table, location) for table in query.record.tables)
+
+
+def _skips_changes(query: RewindableQuery, location: str) -> bool:
+    return (location, SKIP_CHANGES) in query.record.change_options
 
 
 def _has_run(query: RewindableQuery) -> bool:
@@ -158,7 +175,7 @@ def _point_of(
             return None
     entries = query.points if newest is None else query.points[: query.points.index(newest) + 1]
     for point in map(query.read, reversed(entries)):
-        point = _started_over(point, sources) if point.batch < 0 else point
+        point = _started_over(query, point, sources, scripts) if point.batch < 0 else point
         if not _has_read(SparkPosition.from_json(point.position).offsets, sources):
             return point
     tables = ", ".join(each.location for each in sources)
@@ -173,14 +190,20 @@ def _has_read(lines: Sequence[str], sources: Sequence[Undone]) -> bool:
     return any(each.was_read(line) for each in sources for line in lines)
 
 
-def _started_over(start: RestorePoint, sources: Sequence[Undone]) -> RestorePoint:
-    """A query's start, at which each source that began with a restored table's content gets the content that is kept."""
-    position, kept = SparkPosition.from_json(start.position), {each.table_id: each.kept for each in sources}
-    lines = []
-    for line in position.offsets:
-        offset = parse_offset(line)
-        table_id = offset["reservoirId"] if offset.get("isStartingVersion") is True else ""
-        lines.append(with_offset(line, before_content(table_id, kept[table_id])) if table_id in kept else line)
+def _started_over(
+    query: RewindableQuery, start: RestorePoint, sources: Sequence[Undone], scripts: Scripts
+) -> RestorePoint:
+    """A query's start. A source that began with a table's content, and so with undone rows, gets the content that is kept."""
+    from pipelines.admin.on_spark.readers import has_undone_rows
+
+    position, by_id = SparkPosition.from_json(start.position), {each.table_id: each for each in sources}
+    lines = list(position.offsets)
+    for at, offset in enumerate(map(parse_offset, position.offsets)):
+        table = by_id.get(offset["reservoirId"]) if offset.get("isStartingVersion") is True else None
+        if table and (
+            table.was_read(lines[at]) or scripts[query.row.name].call(query.name, has_undone_rows, table.url, offset)
+        ):
+            lines[at] = with_offset(lines[at], before_content(table.table_id, table.kept))
     return replace(start, position=replace(position, offsets=lines).to_json())
 
 
@@ -192,26 +215,28 @@ def _undone_by(query: RewindableQuery, plan: QueryPlan, scripts: Scripts) -> Ite
         if not format_named(mark["log"]).has_versions:
             yield from [Undone(location)] * script.call(query.name, has_changed_since, mark)
         elif (found := script.call(query.name, undone_by, mark)) is not None:
-            yield Undone(location, *found)
+            yield Undone(location, *found, mark["url"])
 
 
 def _protect_watermark(member: Member, scripts: Scripts) -> None:
     """Have the replay reach a query with a watermark in the order of its commits, or say why it may not."""
-    from pipelines.admin.on_spark.in_script import rate_limit
-
     reasons = []
     for each in (member, *member.ancestors()):
         query = each.query
-        streams = _verdict(query, scripts).streams or ()
+        verdict = _verdict(query, scripts)
+        streams = verdict.streams or ()
+        if each is not member and query.record.declared.sink.is_batch_function:
+            reasons.append(_FUNCTION.format(query.full_name))
         if any(stream.has_versions for stream in streams):
             each.reader = replace(each.reader or ReaderPlan(query.name), needs_whole_commits=True)
             reasons += [_SEVERAL.format(query.full_name)] * (len(streams) > 1)
-        if each.plan is not None and 0 < scripts[query.row.name].call(query.name, rate_limit) < each.plan.offsets_again:
+        if each.plan is not None and 0 < verdict.offsets_limit < each.plan.offsets_again:
             reasons.append(_LIMITED.format(query.full_name))
     assert member.reader is not None
     if member.reader.has_run:
         member.reader = replace(
-            member.reader, differences=tuple(Difference(member.query.full_name, each) for each in reasons)
+            member.reader,
+            differences=(*member.reader.differences, *(Difference(member.query.full_name, each) for each in reasons)),
         )
 
 

@@ -37,8 +37,8 @@ def has_changed_since(found: FoundQuery, mark: Mark) -> bool:
         return _marked_sink(found, mark).has_changed(mark, found.checkpoint)
 
 
-def undone_by(found: FoundQuery, mark: Mark) -> tuple[str, int] | None:
-    """For a marked table with versions, its id and the last version that a restore keeps; None if that has no work."""
+def undone_by(found: FoundQuery, mark: Mark) -> tuple[str, int, bool] | None:
+    """`undone_after` for a marked table with versions."""
     with jvm.active(found.session):
         return undone_after(found.session, mark["url"], mark["version"])
 

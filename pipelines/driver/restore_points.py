@@ -26,6 +26,7 @@ from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.stage import FIRST_TRIGGER
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
+from pipelines.tables.added_marks import add_table_marks
 from statestore.config import TaskSpec
 from statestore.errors import Fenced, Unavailable, text_of
 from statestore.failpoints import reach
@@ -240,6 +241,8 @@ class QueryPoints:
     def _publish(self, point: RestorePoint) -> None:
         # Until the first batch, each start chooses its offsets anew.
         if point.batch == self._newest_batch and point.batch >= 0:
+            if point.reason == REPLACEMENT:
+                add_table_marks(self._store, point.batch, point.sink)
             return
         for spec, topic_id, task in self._committed(point):
             if not self._snapshots.repository(spec, topic_id).has_regular(task.batch, task.digest or None):

@@ -56,6 +56,7 @@ class ReplayVerdict:
     has_state: it needs a state store.
     streams: its sources. Kafka's have no location, and count as one. None if its driver has not recorded them.
     drops_late_rows: it has a watermark, behind which it ignores rows.
+    offsets_limit: the lowest `maxOffsetsPerTrigger` of its sources; 0 if none has any.
     """
 
     causes: tuple[Cause, ...] = ()
@@ -66,6 +67,7 @@ class ReplayVerdict:
     has_state: bool = False
     streams: tuple[TableRef, ...] | None = None
     drops_late_rows: bool = False
+    offsets_limit: int = 0
 
     @property
     def against_backfills(self) -> tuple[Cause, ...]:
@@ -93,7 +95,11 @@ class ReplayVerdict:
     def from_json(cls, stored: Mapping[str, Any]) -> ReplayVerdict:
         joins = tuple(TableRef(*each) for each in stored["joins"])
         causes = tuple(map(Cause, stored["causes"]))
-        optional = {name: stored[name] for name in ("sink_obstacle", "has_state", "drops_late_rows") if name in stored}
+        optional = {
+            name: stored[name]
+            for name in ("sink_obstacle", "has_state", "drops_late_rows", "offsets_limit")
+            if name in stored
+        }
         if stored.get("streams") is not None:
             optional["streams"] = tuple(TableRef(*each) for each in stored["streams"])
         return cls(causes, joins, stored["can_remove_rows"], stored["filters"], **optional)

@@ -53,7 +53,6 @@ from pipelines.scripts.deployment.shared_variables import deployed_variables
 from pipelines.scripts.deployment.time_zone import local_zone, use_zone
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
-from pipelines.tables.declared import launch_stamp
 from pipelines.tables.writer import Writer
 from statestore.errors import Fenced, InvalidConfig, RollforwardError
 from statestore.failpoints import reach
@@ -163,7 +162,6 @@ class ScriptDriver(PipelineDriver):
             variables=values.keys,
             notice=lambda text: log.warning(str(text)),
             options=bundle.options,
-            defaults=launch_stamp(self.name) if script.written_tables else None,
             on_jvm=self._application.remove_predecessors,
             on_created=self._context_created,
         )

@@ -177,6 +177,7 @@ class Inspector:
         require_started(self._request.start_fresh, [each.record for each in self._planned])
         self._notices += require_used(self._request.time_columns, self._planned)
         self._notices += require_declared(self._first[1], [each.record for each in self._planned])
+        self._notices += table_notices([each.record for each in self._planned], self._deployed)
         try:
             imports = self._import.run(script_sets_tz=self._jvm_tz != self._given_tz)
         except InvalidInput as rejected:
@@ -311,7 +312,6 @@ class Inspector:
             planned = with_backfill(query, self._secrets)
         if self._is_deploy:
             require_declarable(frame.sparkSession, script, planned.record, [each.record for each in self._planned])
-            self._notices += table_notices(planned.record, self._deployed)
             self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
             self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
             planned = self._judged(script, frame, self._with_locations(frame, planned))

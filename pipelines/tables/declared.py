@@ -13,25 +13,12 @@ from pipelines.spark.java import has_class
 from pipelines.tables.base import Mark, TableSpec
 from pipelines.tables.catalog import describe_table, holds_files, written_location
 from pipelines.tables.delta import source
-from pipelines.tables.delta.log import NOTE_SETTING, existing_log
+from pipelines.tables.delta.log import existing_log
 from pipelines.tables.delta.restore import DeltaRestore
 from pipelines.tables.delta.table import DeltaTable
 from pipelines.tables.formats import CommitLog
-from pipelines.tables.owner import PIPELINE_STAMP, stamps_of
 
 _FORMAT = "delta"
-
-
-def launch_stamp(pipeline: str) -> dict[str, str]:
-    """The setting that stamps every commit of a pipeline. Unlike one of a session, it also reaches `newSession()`."""
-    return {NOTE_SETTING: PIPELINE_STAMP + pipeline}
-
-
-def stamp_session(session: SparkSession, owner: str) -> None:
-    """Make the commits of a session name the query "pipeline/query", unless the script has set a note of its own."""
-    own, of_pipeline = stamps_of(owner)
-    if session.conf.get(NOTE_SETTING, None) == of_pipeline:
-        session.conf.set(NOTE_SETTING, own)
 
 
 class DeclaredTable:

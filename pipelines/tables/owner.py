@@ -11,7 +11,7 @@ _IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
 # How the `userMetadata` of our own commits begins. "pipeline/query" follows.
 BACKFILL_NOTE = "Rollforward backfill of "
 REWIND_NOTE = "Rollforward rewind of "
-# The same for all other commits of a pipeline that declares tables. A session of one query says which that is.
+# The same for the commits of a function with declared tables. Only the session of its batch tells which query that is.
 PIPELINE_STAMP, QUERY_STAMP = "Rollforward pipeline ", "Rollforward query "
 
 

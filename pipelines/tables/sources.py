@@ -9,6 +9,7 @@ import math
 import re
 import sys
 from collections.abc import Collection, Mapping
+from functools import cached_property
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -21,7 +22,7 @@ from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from pipelines.tables.delta import source as delta
 from pipelines.tables.delta.log import DeltaLog, existing_log, needs_name
-from pipelines.tables.delta.undone import gaps_from, last_kept
+from pipelines.tables.delta.undone import gaps_from, undone_by_restore
 from pipelines.tables.formats import CommitLog, format_named
 from statestore.errors import InvalidInput
 
@@ -71,8 +72,11 @@ class TableStream:
     def __init__(self, session: SparkSession, options: Mapping[str, str]) -> None:
         self._session, self._options = session, options
         self.path = options["path"]
-        own = {name: value for name, value in options.items() if name.startswith(_FILE_SYSTEM_OPTIONS)}
-        self._log = DeltaLog(session, path=self.path, options=own)
+
+    @cached_property
+    def _log(self) -> DeltaLog:
+        own = {name: value for name, value in self._options.items() if name.startswith(_FILE_SYSTEM_OPTIONS)}
+        return DeltaLog(self._session, path=self.path, options=own)
 
     def start(self, first_end: _Offset) -> _Offset | None:
         """Where the query began, given the end of its first batch; None if its options do not say."""
@@ -116,11 +120,11 @@ class TableStream:
         return None if at_ms is None else delta.first_version_since(self._log, at_ms)
 
 
-def undone_after(session: SparkSession, path: str, marked: int) -> tuple[str, int] | None:
-    """A table's id and the last version that a restore of the marked one keeps; None if no rows have changed since."""
+def undone_after(session: SparkSession, path: str, marked: int) -> tuple[str, int, bool] | None:
+    """A table's id, followed by the result of `undone_by_restore`; None if no rows have changed since the marked version."""
     log = DeltaLog(session, path=path)
-    kept = last_kept(log, marked)
-    return None if kept is None else (str(log.snapshot().metadata().id()), kept)
+    undone = undone_by_restore(log, marked)
+    return None if undone is None else (str(log.snapshot().metadata().id()), *undone)
 
 
 def next_version(offset: _Offset) -> int:

@@ -14,7 +14,6 @@ from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.compiler.lineage import with_lineage
 from pipelines.scripts.deployment.definition import SPARK, Script
 from pipelines.scripts.deployment.lineage import records_of
-from pipelines.tables.declared import launch_stamp
 from tests.support.delivery.delta_reader import read_delta
 from tests.support.script_driver import ScriptPipeline
 
@@ -58,8 +57,6 @@ class LakeJob(ScriptPipeline):
 
     @contextmanager
     def driver(self, on_batch=lambda _done: None):
-        for name, value in launch_stamp(self.name).items() if self.row.script.get("written_tables") else ():
-            self.session.conf.set(name, value)
         with super().driver(on_batch) as launcher:
             run = launcher.run
 

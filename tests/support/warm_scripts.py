@@ -27,7 +27,6 @@ from pipelines.script_runtime.hosting.intercept import intercept_queries
 from pipelines.script_runtime.idle_script import IdleScript
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.scripts.deployment import stored_code
-from pipelines.tables.declared import launch_stamp
 from statestore.errors import RollforwardError
 from tests.support.waiting import await_
 
@@ -102,17 +101,6 @@ class _Driver(ScriptDriver):
 
     def _run_script(self):
         _run_stored(self._row, self._settings)
-
-    def _start_query(self, frame, writer, native):
-        # All scripts share the context, so only the query's copy of the session can get the pipeline's stamp.
-        stamp = launch_stamp(self.name) if self._script.written_tables else {}
-        try:
-            for name, value in stamp.items():
-                frame.sparkSession.conf.set(name, value)
-            return super()._start_query(frame, writer, native)
-        finally:
-            for name in stamp:
-                frame.sparkSession.conf.unset(name)
 
     def catch_up(self, query):
         self._queries.all()[query].processAllAvailable()

@@ -22,7 +22,7 @@ from pipelines.checkpoint.state import IncompleteState, UnknownState, operators_
 from pipelines.checkpoint.state_folder import state_folder, work_folder
 from pipelines.config.masking import without_secrets
 from pipelines.scripts.compiler.catalyst import jvm
-from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
+from pipelines.scripts.compiler.catalyst.sources import has_state, offsets_limit
 from pipelines.tables.open import open_folder
 from pipelines.tables.sources import WHOLE_TABLE, SourceTable, next_version
 from statestore.errors import InvalidInput
@@ -98,8 +98,7 @@ def _require_known_content(found: FoundQuery, files: CheckpointFiles) -> None:
 
 def rate_limit(found: FoundQuery) -> int:
     """The lowest `maxOffsetsPerTrigger` of the query's sources; 0 if that is not known."""
-    sources = () if found.frame is None else stream_sources(found.frame)
-    return min((int(each["maxoffsetspertrigger"]) for _, each in sources if "maxoffsetspertrigger" in each), default=0)
+    return 0 if found.frame is None else offsets_limit(found.frame)
 
 
 def require_table_input(

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pipelines.admin.script_query import FoundQuery
+from pipelines.checkpoint.gaps import Offset
 from pipelines.checkpoint.held import HeldCheckpoint
 from pipelines.checkpoint.move_back import MovableCheckpoint
+from pipelines.tables.sources import TableStream
 
 
 def planned_offsets(found: FoundQuery) -> Sequence[str] | None:
@@ -25,5 +27,11 @@ def hold(found: FoundQuery, has_gap: bool, needs_whole_commits: bool) -> None:
     checkpoint.finish_jump()
     if needs_whole_commits:
         checkpoint.require_whole_commits()
-    if has_gap:
+    # A new checkpoint may be inside the folder of a table that Delta creates only if that is empty.
+    if has_gap and not MovableCheckpoint(found.session, found.checkpoint).is_empty():
         checkpoint.hold()
+
+
+def has_undone_rows(found: FoundQuery, url: str, offset: Offset) -> bool:
+    """Whether a stream from the table at this URL has rows, at this offset, that an earlier rewind has removed."""
+    return any(gap.is_entered(offset) for gap in TableStream(found.session, {"path": url}).gaps_ahead(offset))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
 import pyarrow as pa
@@ -47,8 +47,14 @@ class BatchFunction:
     """The function of the query with this `frame`. `fence` raises `Fenced` if another driver has taken over."""
 
     def __init__(
-        self, function: Callable[..., object], record: QueryRecord, frame: DataFrame, fence: Callable[[], None]
+        self,
+        function: Callable[..., object],
+        record: QueryRecord,
+        frame: DataFrame,
+        fence: Callable[[], None],
+        stamping: Callable[[SparkSession], AbstractContextManager[object]] = nullcontext,
     ) -> None:
+        self._stamping = stamping
         self._function, self._record, self._fence = function, record, fence
         self._schema = frame.schema.toNullable()
         self._session = cloned(frame.sparkSession)
@@ -88,6 +94,7 @@ class BatchFunction:
                 suppress(Withheld),
                 working_for(self._record.name),
                 jvm.active(self._session),
+                self._stamping(self._session),
                 capture.capturing(self._session, partial(self._write, outcomes)),
             ):
                 self._function(frame, batch_id)

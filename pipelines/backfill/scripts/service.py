@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 import structlog
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.backfill.live import Backfill, LiveQuery, Request, Steps
 from pipelines.backfill.requests import BackfillRequests
@@ -49,6 +49,7 @@ from pipelines.spark.script_session import job_session
 from pipelines.spark.streams import Execution
 from pipelines.tables.open import open_sink
 from pipelines.tables.owner import identity_of
+from pipelines.tables.stamping import stamping
 from pipelines.tables.time_column import DAY_S
 from statestore.errors import Fenced
 
@@ -64,6 +65,8 @@ class ScriptBackfills:
     ) -> None:
         self.is_requested: Callable[[str], bool] = lambda _query: False
         self._calls: dict[str, LiveCalls] = {}
+        # The session in which each query was made.
+        self._sessions: dict[str, SparkSession] = {}
         self._row, self._script, self._registry, self._settings, self._secrets = (
             row,
             script,
@@ -171,6 +174,7 @@ class ScriptBackfills:
             )
 
     def _query(self, frame: DataFrame, planned: PlannedQuery) -> ScriptQuery:
+        self._sessions[planned.record.name] = frame.sparkSession
         # The script may change its session's settings after it has started the query.
         frozen = jvm.frame_of(job_session(frame.sparkSession), jvm.analyzed(frame))
         return ScriptQuery(self._row.name, self._script, self._settings, frozen, planned)
@@ -206,6 +210,9 @@ class ScriptBackfills:
             partial(rows.forget_unfinished, query.pipeline, query.name),
             pipelines=self._registry.pipelines,
         )
+        if planned.record.declared_tables:
+            owner, outer = f"{query.pipeline}/{query.name}", self._sessions[query.name]
+            around = replace(around, stamping=lambda batch: stamping(owner, batch=batch, script=outer))
         if (seen := self._calls.get(query.name)) is not None:
             planned = replace(planned, record=replace(planned.record, calls=seen.calls.to_json()))
             on_unsafe = partial(self._note_unsafe, query.name, request, around.unfinished_ms)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+
+from pyspark.sql import SparkSession
 
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.registry import PipelineDefinition
@@ -31,6 +33,7 @@ class Surroundings:
     on_unsafe: gets the reason for which a call of the function was refused half-way.
     pipelines: lists all deployed pipelines.
     known_writes: the targets of the last revision whose function wrote any.
+    stamping: encloses a call of the query's function, given the session of its rows.
     """
 
     time_columns: Sequence[str]
@@ -49,3 +52,4 @@ class Surroundings:
     earlier_calls: Sequence[Calls] = ()
     on_unsafe: Callable[[str], None] = lambda _reason: None
     known_writes: Sequence[SinkRef] = ()
+    stamping: Callable[[SparkSession], AbstractContextManager[object]] = nullcontext

@@ -49,7 +49,9 @@ class FunctionBackfill:
         self._found, self._times, self._database = found, times, database
         self._seconds = range(request.from_ms // 1000, request.to_ms // 1000)
         assert query.planned.writer.function is not None
-        self._function = BatchFunction(query.planned.writer.function, query.planned.record, query.frame, around.fence)
+        self._function = BatchFunction(
+            query.planned.writer.function, query.planned.record, query.frame, around.fence, around.stamping
+        )
 
     def run(self) -> Steps:
         """Send the rows. Raises `InvalidInput`, or `Unavailable` if the function fails."""

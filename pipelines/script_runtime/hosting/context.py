@@ -46,7 +46,6 @@ class ScriptContext:
     variables: gives the names of the script's environment variables.
     notice: tells the user what was overridden.
     options: the Spark properties of the launch line.
-    defaults: properties that apply unless the script or its launch line sets them.
     is_deploy: reject what cannot work. A driver only warns, because an earlier release may have accepted it.
     on_jvm: called once the JVM answers, before each context is created.
     on_created: called with each new context.
@@ -64,7 +63,6 @@ class ScriptContext:
         variables: Callable[[], Collection[str]],
         notice: Callable[[str], None],
         options: Mapping[str, str],
-        defaults: Mapping[str, str] | None = None,
         is_deploy: bool = False,
         on_jvm: Callable[[], None] = lambda: None,
         on_created: Callable[[SparkContext], None] = lambda _context: None,
@@ -74,7 +72,6 @@ class ScriptContext:
         self._jars, self._archives, self._notice, self._on_created = jars, archives, notice, on_created
         self._variables, self._on_jvm, self._inherited = variables, on_jvm, dict(os.environ)
         self._is_deploy = is_deploy
-        self._defaults = defaults or {}
         # The launch line's properties with those of PYSPARK_SUBMIT_ARGS, and the properties files that the latter names.
         self.submitted = dict(options)
         self.files: list[Path] = []
@@ -145,11 +142,7 @@ class ScriptContext:
         for notice in (*replaced, *wanted.notices, *self._other_notices(wanted)):
             self._notice(notice)
         # Ours is deleted with the driver's other files. Tables must outlive it, as they do with Spark's default.
-        options = {
-            "spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()),
-            **self._defaults,
-            **wanted.options,
-        }
+        options = {"spark.sql.warehouse.dir": str(Path("spark-warehouse").absolute()), **wanted.options}
         if is_cluster(self._settings) and (zone := local_zone()):
             # For the executors' JVMs and their Python workers. Local ones inherit it.
             options.setdefault(f"spark.executorEnv.{TZ}", zone)

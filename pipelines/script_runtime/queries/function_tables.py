@@ -7,7 +7,7 @@ after one that has succeeded.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -22,17 +22,19 @@ from pipelines.plan.refs import SinkRef
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.lineage import location_of, target_location
 from pipelines.scripts.deployment.definition import QueryRecord
-from pipelines.scripts.deployment.lineage import other_writers, records_of
+from pipelines.scripts.deployment.lineage import DeployedQuery, other_writers, records_of
 from pipelines.spark.commands import Commands, CommandWindow, unlisted
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.java import is_stopped
 from pipelines.spark.scala import active
-from pipelines.tables.base import OWN_STAMPS, TABLES
+from pipelines.spark.script_session import job_session
+from pipelines.tables.base import OWN_STAMPS, TABLES, Mark
 from pipelines.tables.calls.executed import written_by
-from pipelines.tables.declared import DeclaredTable, stamp_session
+from pipelines.tables.declared import DeclaredTable
 from pipelines.tables.formats import format_named
 from pipelines.tables.owner import stamps_of
-from statestore.errors import InvalidInput, Unavailable
+from pipelines.tables.stamping import stamping
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
 
@@ -66,24 +68,30 @@ class Findings:
 
 
 class FunctionTables:
-    """The `CallScope` for one run of the query "pipeline/query". `declared` are the paths and names of its tables.
+    """The `CallScope` for one run of a query, which was made in the `session`. `declared` are the paths and names of its tables.
 
-    Without `findings`, as for an earlier version of the script, it only marks.
+    findings: None for an earlier version of the script, whose tables are only marked.
+    last_mark: gives the sink's mark in the query's newest restore point, if it has one.
     """
 
     def __init__(
         self,
         session: SparkSession,
-        owner: str,
+        query: DeployedQuery,
         declared: Sequence[str],
         masked: Callable[[str], str],
         findings: Findings | None,
+        last_mark: Callable[[], Mark | None],
     ) -> None:
-        self._session, self._owner, self._masked, self._findings = session, owner, masked, findings
-        self._query = owner.partition("/")[2]
-        self._tables = [DeclaredTable(session, each) for each in declared]
+        self._outer, self._session = session, job_session(session)
+        self._masked, self._findings, self._last_mark = masked, findings, last_mark
+        self._query, self._owner = query.record.name, f"{query.pipeline}/{query.record.name}"
+        self._tables = [DeclaredTable(self._session, each) for each in declared]
+        self._locations: Sequence[str] = query.record.declared_tables
         self._marks: dict[int, Marks] = {}
-        self._newest: Sequence[dict[str, Any]] = ()
+        # The tables as they were last checked for other writers, and the ids of the function's appends.
+        self._checked: dict[str, Any] | None = None
+        self._identity = ""
         self._written: list[SinkRef] = []
         self._warned: set[str] = set()
 
@@ -101,7 +109,8 @@ class FunctionTables:
         except Exception as error:
             # A missing point must not stop the query.
             return Marks(at_ms, error=self._masked(cause_of(error)))
-        self._newest = tables
+        self._locations = [each["location"] for each in tables]
+        self._report_other_writers(tables)
         return Marks(at_ms, tables)
 
     def mark_as(self, batch: int) -> None:
@@ -126,11 +135,11 @@ class FunctionTables:
     @contextmanager
     def call(self, frame: DataFrame, batch_id: int, identity: str) -> Iterator[None]:
         """See `CallScope`."""
-        if self._tables:
-            stamp_session(frame.sparkSession, self._owner)
+        self._identity = identity
         window = CommandWindow(self._session)
         try:
-            yield
+            with stamping(self._owner, batch=frame.sparkSession, script=self._outer) if self._tables else nullcontext():
+                yield
         except Exception:
             # The function's own error says more.
             with suppress(*CALL_ERRORS):
@@ -139,34 +148,45 @@ class FunctionTables:
         commands = window.close()
         if self._tables:
             reach("function.before-marks")
-            before = self._newest
             self.mark_as(batch_id)
-            self._report_other_writers(before, identity)
         self._report_targets(commands)
 
     def _located(self, mark: dict[str, Any]) -> dict[str, Any]:
         return {**mark, "location": self._masked(location_of(self._session, "parquet", mark["url"], None))}
 
-    def _report_other_writers(self, before: Sequence[dict[str, Any]], identity: str) -> None:
-        for table, then, now in zip(self._tables, before, self._newest, strict=False):
-            if then == now:
-                continue
-            try:
-                with active(self._session), unlisted(self._session):
-                    own = {"identity": identity, OWN_STAMPS: stamps_of(self._owner)}
-                    table.require_only_writer(then | own, self._owner)
-            except InvalidInput as rejected:
-                text = f"{now['location']} is declared as a table of {self._query}, but {rejected.fields['reason']}"
-                self._warn(OTHER_WRITER, f"{text.removesuffix(' since then')}. A rewind to before that is rejected.")
-            except CALL_ERRORS as error:
-                # A rewind reads the same commits.
-                log.warning("could not look for other writers", query=self._query, error=self._masked(cause_of(error)))
+    def _report_other_writers(self, marks: Sequence[dict[str, Any]]) -> None:
+        """Look at the commits since the last marks, which an earlier run may have taken."""
+        checked, self._checked = self._checked, {**(self._checked or {}), TABLES: marks}
+        try:
+            if checked is None:
+                checked = dict(self._last_mark() or {})
+                self._checked = {**checked, TABLES: marks}
+            own = {
+                **checked,
+                "identity": self._identity or checked.get("identity", ""),
+                OWN_STAMPS: stamps_of(self._owner),
+            }
+            before = {each["location"]: each for each in own.pop(TABLES, ())}
+            for table, now in zip(self._tables, marks, strict=True):
+                if (then := before.get(now["location"], now)) != now:
+                    self._check(table, {**own, **then})
+        except (*CALL_ERRORS, RollforwardError) as error:
+            # A rewind reads the same commits.
+            log.warning("could not look for other writers", query=self._query, error=self._masked(cause_of(error)))
+
+    def _check(self, table: DeclaredTable, mark: Mark) -> None:
+        try:
+            with active(self._session), unlisted(self._session):
+                table.require_only_writer(mark, self._owner)
+        except InvalidInput as rejected:
+            text = f"{mark['location']} is declared as a table of {self._query}, but {rejected.fields['reason']}"
+            self._warn(OTHER_WRITER, f"{text.removesuffix(' since then')}. A rewind to before that is rejected.")
 
     def _report_targets(self, commands: Commands | None) -> None:
         written, self._written = self._written, []
         if self._findings is None or is_stopped(self._session):
             return
-        reports, declared = self._findings.reports, [each["location"] for each in self._newest]
+        reports, declared = self._findings.reports, self._locations
         if declared:
             reports.report_declared(self._query, declared)
         if commands is None:

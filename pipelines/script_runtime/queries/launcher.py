@@ -13,6 +13,7 @@ import structlog
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 
+from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.backfill.live import Backfill
 from pipelines.backfill.scripts.service import ScriptBackfills
 from pipelines.delivery.callback import GuardedCallback
@@ -37,6 +38,7 @@ from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.standing_warnings import UNDONE_VERSIONS, StandingWarnings
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import deployed_body, find_body
+from pipelines.reads.as_of import point_store
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import delivered_mark, query_sink
@@ -70,6 +72,7 @@ from pipelines.scripts.compiler.topic_changes import accepts_loss
 from pipelines.scripts.compiler.tuning import new_state_partitions
 from pipelines.scripts.deployment.declared_tables import tables_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.scripts.deployment.lineage import DeployedQuery
 from pipelines.scripts.deployment.variables import Secrets, script_folder
 from pipelines.spark.frames import cloned
 from pipelines.spark.java import trigger_interval_s
@@ -77,6 +80,7 @@ from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
 from pipelines.spark.task_log import hide_task_failures
 from pipelines.spark.tuning import with_state_partitions
+from pipelines.tables.base import Mark
 from pipelines.tables.checkpoints import require_no_skipping
 from pipelines.tables.open import open_sink
 from pipelines.tables.writer import Writer
@@ -374,7 +378,7 @@ class Launcher:
         if location is not None and undone is not None:
             with with_state_partitions(session, partitions):
                 undone.cross(partial(self._start_once, pinned, planned, location, callback))
-            if undone.was_held:
+            if planned.record.tables:
                 self.writes.report_later(
                     partial(StandingWarnings(self._registry.engine).end, self._row.name, name, UNDONE_VERSIONS)
                 )
@@ -500,8 +504,18 @@ class Launcher:
         record = planned.record
         declared = tables_of(self._script.written_tables, record, self._script.queries)
         findings = findings_of(self._row, record, self._registry, self.writes) if self.reports_writes else None
-        owner = f"{self._row.name}/{record.name}"
-        return FunctionTables(job_session(session), owner, declared, self._secrets.masked, findings)
+        query, last_mark = DeployedQuery(self._row.name, record), partial(self._last_mark, record)
+        return FunctionTables(session, query, declared, self._secrets.masked, findings, last_mark)
+
+    def _last_mark(self, record: QueryRecord) -> Mark | None:
+        if record.rewind_obstacle:
+            return None
+        if record.engine != SPARK:
+            store = point_store(self._deployed[record.name][0], self._settings)
+        else:
+            store = spark_point_store(self._registry.pipeline(self._row.name), record.name, self._settings)
+        entries = [] if store is None else [each for each in store.entries() if not each.is_undone]
+        return store.read(entries[-1]).sink if store is not None and entries else None
 
     def _guarding(self, planned: PlannedQuery, tables: FunctionTables | None) -> dict[str, Any]:
         query, is_followed = planned.record.name, self.reports_writes and is_callback(planned.writer)

@@ -34,7 +34,7 @@ from pipelines.scripts.compiler.catalyst.sources import has_state, stream_source
 from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
-from pipelines.tables.base import TABLES
+from pipelines.tables.added_marks import add_table_marks
 from pipelines.tables.marks import mark_sink
 from pipelines.tables.sources import TableStream
 from statestore.errors import InvalidInput, Unavailable
@@ -234,8 +234,9 @@ class SparkPoints:
         self._compaction.store(self._open_store(query_id))
         self._take_start(query_id)
         # Right after a rewind, the query is at the point that it went back to.
-        if last.batch == self._batch and reason == REPLACEMENT:
-            self._add_marks(query_id)
+        marks = None if self._tables is None else self._tables.marks_after(last.batch)
+        if marks is not None and last.batch == self._batch and reason == REPLACEMENT:
+            add_table_marks(self._open_store(query_id), last.batch, marks.of(query_id))
         if last.batch > self._batch and last.rewound_to is None and self._is_marked(last.batch):
             last, self._at_ms = self._put(query_id, last, reason, revision=revision, at_ms=at_ms)
             self._batch = last.batch
@@ -260,18 +261,6 @@ class SparkPoints:
 
     def _is_marked(self, batch: int) -> bool:
         return self._tables is None or self._tables.marks_after(batch) is not None
-
-    def _add_marks(self, query_id: str) -> None:
-        """Give the newest point the marks of the tables that this revision is the first to declare."""
-        if self._tables is None or (marks := self._tables.marks_after(self._batch)) is None:
-            return
-        store = self._open_store(query_id)
-        point = store.read(store.entries()[-1])
-        if point.sink is None or TABLES in point.sink:
-            known = [] if point.sink is None else point.sink[TABLES]
-            added = [each for each in marks.of(query_id)[TABLES] if all(each["url"] != old["url"] for old in known)]
-            if added:
-                self._store_point(store, replace(point, sink={"identity": query_id, TABLES: [*known, *added]}))
 
     def _has_start(self) -> bool:
         """Whether the query can go back to before its first batch. Spark applies an initial state only in batch 0."""

@@ -39,8 +39,8 @@ class UndoneVersions:
         self._tables = {at: options for at, (name, options) in enumerate(self._sources) if _has_versions(name)}
         self._held = HeldCheckpoint(self._session, location)
         self._log = MovableCheckpoint(self._session, location)
-        self.was_held = self._held.is_held()
-        if self.was_held:
+        self._was_held = self._held.is_held()
+        if self._was_held:
             self._held.finish_jump()
 
     def without_limits(self, frame: DataFrame) -> DataFrame:
@@ -111,7 +111,7 @@ class UndoneVersions:
         try:
             return {at: self._gaps_of(options, lines[at]) for at, options in self._tables.items()}
         except CALL_ERRORS as error:
-            if self.was_held:
+            if self._was_held:
                 raise
             # A table that only its catalog can open is never rewound. Of any other cause, Spark reports more.
             log.warning("cannot look for undone versions in a source", query=self._query, kind=type(error).__name__)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pyspark.sql import SparkSession
 
 from pipelines.plan.query_lookup import find_query
-from pipelines.scripts.deployment.declared_tables import READS, WRITES, tables_of, writes_advice
+from pipelines.scripts.deployment.declared_tables import READS, WRITES, Targets, tables_of, writes_advice
 from pipelines.scripts.deployment.definition import TABLE_FIELDS, QueryRecord, Script
 from pipelines.tables.declared import DeclaredTable
 from statestore.errors import InvalidInput
@@ -45,12 +45,15 @@ def require_declarable(
                 raise InvalidInput(f"two queries write a table that {WRITES} names", table=shared[0], queries=queries)
 
 
-def table_notices(record: QueryRecord, deployed: Script | None) -> Iterator[str]:
-    """What a deploy says of a query's new declarations, and of those that it lacks."""
-    before = next((each for each in deployed.queries if each.name == record.name), None) if deployed else None
-    if before is None:
-        return
-    if added := [each for each in record.declared_tables if each not in before.declared_tables]:
-        yield f"a rewind of {record.name} can restore {', '.join(added)} only to points from now on"
-    if advice := writes_advice(record.name, record.declared_tables, before.seen_targets):
-        yield advice[0].lower() + advice[1:].removesuffix(".")
+def table_notices(records: Sequence[QueryRecord], deployed: Script | None) -> Iterator[str]:
+    """What a deploy says of the declarations that it adds or removes, and of those that are missing."""
+    earlier = {each.name: each for each in deployed.queries} if deployed else {}
+    pairs = [(each, earlier.get(each.name, each)) for each in records]
+    targets = {now.name: Targets(now.declared_tables, before.seen_targets) for now, before in pairs}
+    for now, before in pairs:
+        if added := [each for each in now.declared_tables if each not in before.declared_tables]:
+            yield f"a rewind of {now.name} can restore {', '.join(added)} only to points from now on"
+        if removed := [each for each in before.declared_tables if each not in now.declared_tables]:
+            yield f"{WRITES} no longer names {', '.join(removed)} for {now.name}; give it for every query at once"
+        if advice := writes_advice(now.name, targets):
+            yield advice[0].lower() + advice[1:].removesuffix(".")

@@ -18,7 +18,7 @@ from pipelines.plan.refs import SinkKind, SinkRef, TableRef
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.catalyst.fingerprint import filter_fingerprint
-from pipelines.scripts.compiler.catalyst.sources import has_state, stream_sources
+from pipelines.scripts.compiler.catalyst.sources import has_state, offsets_limit, stream_sources
 from pipelines.scripts.compiler.catalyst.static_tables import static_tables
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.replay_differences import drops_late_rows, replay_causes
@@ -107,7 +107,9 @@ def replay_verdict(
         for name, options in stream_sources(frame)
     )
     is_timed = drops_late_rows(frame, writer.output_mode)
-    return ReplayVerdict(causes, static, sink is not None, filters, obstacle, is_stateful, tuple(streams), is_timed)
+    return ReplayVerdict(
+        causes, static, sink is not None, filters, obstacle, is_stateful, tuple(streams), is_timed, offsets_limit(frame)
+    )
 
 
 def _stored_verdict(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 from pipelines.config.masking import without_secrets
 from pipelines.plan.query_lookup import find_query
@@ -15,6 +16,18 @@ WRITES, READS = "--writes", "--reads"
 # Each one is marked after every call.
 TABLES_MAX = 50
 _UNSEEN = "Writes that do not go through Spark cannot be seen."
+
+
+class Targets(NamedTuple):
+    """The fields `declared_tables` and `seen_targets` of a query's record."""
+
+    declared: Sequence[str]
+    seen: Sequence[Sequence[Any]]
+
+    @property
+    def undeclared(self) -> dict[str, bool]:
+        """What its function has written besides, and whether each could be declared."""
+        return {target: is_restorable for target, is_restorable in self.seen if target not in self.declared}
 
 
 def with_tables(request: Request, writes: Sequence[str] | None, reads: Sequence[str] | None) -> Request:
@@ -47,12 +60,14 @@ def tables_of(declared: Mapping[str, Sequence[str]], record: QueryRecord, others
     return list(dict.fromkeys(table for tables in own for table in tables))
 
 
-def writes_advice(query: str, declared: Sequence[str], seen: Sequence[Sequence[object]]) -> str:
-    """What to declare for a function, given these fields of its record; empty if it has written nothing undeclared."""
-    undeclared = {str(target): is_restorable for target, is_restorable in seen if target not in declared}
-    if not undeclared:
-        return ""
-    if others := [target for target, is_restorable in undeclared.items() if not is_restorable]:
+def writes_advice(query: str, targets: Mapping[str, Targets]) -> str:
+    """What to declare for a function; empty if it has written nothing undeclared. `targets` has all queries of its script."""
+    own = targets[query]
+    if others := [target for target, is_restorable in own.undeclared.items() if not is_restorable]:
         return f"A rewind cannot undo the function of {query}: it writes to {', '.join(others)}, and only Delta tables are restored."
-    line = shlex.quote(f"{query}={','.join([*declared, *undeclared])}")
-    return f"To let a rewind restore the tables of {query}, deploy with `--replace {WRITES} {line}`. {_UNSEEN}"
+    if not own.undeclared:
+        return ""
+    # The option replaces all declarations.
+    tables = {name: list(each.declared) for name, each in targets.items()} | {query: [*own.declared, *own.undeclared]}
+    options = " ".join(WRITES + " " + shlex.quote(f"{name}={','.join(each)}") for name, each in tables.items() if each)
+    return f"To let a rewind restore the tables of {query}, deploy with `--replace {options}`. {_UNSEEN}"

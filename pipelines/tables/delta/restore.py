@@ -133,14 +133,13 @@ class DeltaRestore:
         commits = self._commits_since(mark, now)
         version = next((number for number, commit in commits.items() if commit.note == note), None)
         if version is None:
-            if not any(commit.changes_rows for commit in commits.values()):
-                return _NOTHING
-            self._require_removable(now)
-            actions = self._actions(mark, commits, now, spared=self._foreign_appends(mark, owner, commits))
-            actions += self._lowered_versions(mark, commits)
+            changes = [commit for commit in commits.values() if commit.changes_rows or commit.restored is not None]
+            actions = self._lowered_versions(mark, commits)
+            if changes:
+                self._require_removable(now)
+                actions += self._actions(mark, commits, now, spared=self._foreign_appends(mark, owner, commits))
             # Even a commit without actions tells the table's readers which versions to pass over.
-            last = [commit for commit in commits.values() if commit.changes_rows or commit.restored is not None][-1]
-            if not actions and last.restored == mark["version"]:
+            if not actions and (not changes or changes[-1].restored == mark["version"]):
                 return _NOTHING
             operation = sql_class("delta.DeltaOperations$Restore")(option(mark["version"]), option())
             reach("sink.before-restore")

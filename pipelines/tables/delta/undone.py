@@ -29,12 +29,19 @@ def gaps_from(log: DeltaLog, first: int) -> list[Gap]:
     return [gap for gap in gaps if gap.last >= first]
 
 
-def last_kept(log: DeltaLog, marked: int) -> int | None:
-    """The last version that has the rows of the marked one, if a later version has others."""
-    for version in range(marked + 1, log.snapshot().version() + 1):
-        if (commit := log.commit(version)) is None or commit.changes_rows:
-            return version - 1
-    return None
+def undone_by_restore(log: DeltaLog, marked: int) -> tuple[int, bool] | None:
+    """The last version that has the rows of the marked one, and whether a later one is more than an append.
+
+    None if no later version has other rows.
+    """
+    versions = range(marked + 1, log.snapshot().version() + 1)
+    commits = zip(versions, in_parallel(log.commit, versions), strict=True)
+    changes = {version: commit for version, commit in commits if commit is None or commit.changes_rows}
+    if not changes:
+        return None
+    # A MERGE that has only inserted may update too when its input is cut otherwise.
+    others = (each for each in changes.values() if each is not None and each.restored is None)
+    return min(changes) - 1, any(each.removed or each.operation == "MERGE" for each in others)
 
 
 def log_actions(log: DeltaLog, schema: str, first: int, last: int) -> DataFrame:

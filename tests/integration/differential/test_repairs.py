@@ -25,7 +25,7 @@ from tests.support.repairs.histories import (
     rounds_of,
 )
 from tests.support.repairs.lake import Lake
-from tests.support.repairs.shapes import CHANGING, HOUR_S, REWIND, SCALES, SHAPES, SINGLE, Record
+from tests.support.repairs.shapes import APPEND, CHANGING, HOUR_S, REWIND, SCALES, SHAPES, SINGLE, Query, Record
 from tests.support.sinks import DELTA_OPTIONS, delta_jars
 from tests.support.waiting import await_
 from tests.support.warm_scripts import WarmScripts
@@ -225,3 +225,18 @@ def test_an_undone_revisions_backfills_of_upserted_windows_are_owed_until_they_r
     assert [] == lake.warnings()
     lake.process(RECORDS[2])
     lake.require_right(["upserted"])
+
+
+@pytest.mark.full
+def test_a_rewind_of_a_declared_function_undoes_its_backfill_too(started):
+    lake = started(Query("appended", sink=APPEND))
+    lake.process(RECORDS[0])
+    lake.replace({"appended": SCALES})
+    lake.backfill("appended", range(CLOSED_HOUR, OPEN_HOUR))
+    assert lake.right_rows("appended") != lake.rows("appended")
+
+    lake.rewind(Request(before_revision=2, reverts=True))
+    lake.process(RECORDS[1])
+
+    assert [OWED_BACKFILL] == [each.kind for each in lake.warnings()]
+    lake.require_right(["appended"])

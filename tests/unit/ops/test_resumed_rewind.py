@@ -1,10 +1,10 @@
 """What a resumed rewind does if input has expired meanwhile."""
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from ops.undo import rewind
+from ops.undo import restore
 from ops.undo.plan import QueryPlan, Request, RewindPlan
 from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from statestore.errors import InvalidInput
@@ -19,7 +19,7 @@ def test_it_fails_and_takes_back_only_the_queries_that_have_lost_rows(monkeypatc
     plan = RewindPlan("id", "p", Request(at_ms=0), tuple(plans), removed={"emptied": "VERSION AS OF 3"})
     queries = {name: Mock() for name in EFFECTS}
     queries[expired].check_replay.side_effect = queries[expired].require_input.side_effect = InvalidInput("deleted")
-    monkeypatch.setattr(rewind, "queries_of", lambda *_: queries)
+    monkeypatch.setattr(restore, "queries_of", lambda *_: queries)
     with pytest.raises(InvalidInput, match=r"deleted.*--abandon"):
-        rewind._require_replayable(None, None, plan, Mock(), Mock(), Mock())
+        restore.Restore(None, Mock(), Mock(), MagicMock(), Mock()).require_replayable(plan)
     assert ["emptied"] == [name for name, query in queries.items() if query.apply.called]

@@ -20,6 +20,12 @@ def stream_sources(frame: DataFrame) -> list[tuple[str, dict[str, str]]]:
     return _sources_below(_inlined(frame))
 
 
+def offsets_limit(frame: DataFrame) -> int:
+    """The lowest `maxOffsetsPerTrigger` of the sources; 0 if none has any. Spark itself rejects one that is no number."""
+    limits = (options.get("maxoffsetspertrigger", "").strip() for _, options in stream_sources(frame))
+    return min((int(each) for each in limits if each.isdecimal()), default=0)
+
+
 def sources_by_watermark(frame: DataFrame) -> list[list[tuple[str, dict[str, str]]]]:
     """For each `withWatermark`, the `stream_sources` whose rows advance it."""
     return [_sources_below(node) for node in streaming_nodes(_inlined(frame)) if jvm.kind(node) == "EventTimeWatermark"]

@@ -26,6 +26,10 @@ def copy(source, target, **options):
     return lambda job: job.to(job.stream(source, **options), target)
 
 
+def timed(rows):
+    return rows.withColumn("at", F.timestamp_seconds("n")).withWatermark("at", "1 second").dropDuplicates()
+
+
 def feed(job, *values, factor=1):
     job.factor = factor
     job.send(*map(str, values))
@@ -141,7 +145,8 @@ def test_readers_of_changes_see_no_undone_update_and_no_surplus_key(lake):
     for values in ((3,), (7,), (17,)):
         feed(totals, *values, factor=3)
         readers.run()
-    totals.rewind(at_ms=then, downstream=True)
+    rejected(lake, totals, r"readers\.appends: it sets skipChangeCommits", at_ms=then, downstream=True)
+    totals.rewind(at_ms=then, downstream=True, allow_differences=[f"{readers.name}.appends"])
     totals.run()
     readers.run()
 
@@ -209,9 +214,6 @@ def test_a_diamond_within_one_script_and_a_rewind_of_its_middle(lake):
 
 @pytest.mark.full
 def test_a_watermark_gets_the_replay_in_whole_commits(lake, unique):
-    def timed(rows):
-        return rows.withColumn("at", F.timestamp_seconds("n")).withWatermark("at", "1 second").dropDuplicates()
-
     def by_name(job):
         return job.to(timed(job.session.readStream.option("maxFilesPerTrigger", 1).table(unique)), "gold")
 
@@ -274,9 +276,18 @@ def test_a_reader_gets_what_another_writer_has_appended_during_the_rewind(lake, 
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", ["files", "late version", "function"])
+@pytest.mark.parametrize("kind", ["files", "late version", "function", "watermark"])
 def test_one_reader_that_cannot_go_back_rejects_the_whole_plan(lake, kind):
-    source = lake.deploy("bronze", q=bronze)
+    def appending(job):
+        return job.numbers().writeStream.foreachBatch(
+            lambda batch, _: batch.write.save(lake.path("bronze"), "delta", "append")
+        )
+
+    source = (
+        lake.deploy("bronze", q=appending, writes={"q": "bronze"})
+        if kind == "watermark"
+        else lake.deploy("bronze", q=bronze)
+    )
     feed(source, 1)
     then = now_ms()
     for value in (2, 3):
@@ -288,6 +299,7 @@ def test_one_reader_that_cannot_go_back_rejects_the_whole_plan(lake, kind):
         ),
         "late version": (copy("bronze", "x", startingVersion=2), "no restore point from before"),
         "function": (lambda job: job.stream("bronze").writeStream.foreachBatch(print), r"twice.*reader\.q"),
+        "watermark": (lambda job: job.to(timed(job.stream("bronze")), "x"), "in several commits that overlap"),
     }[kind]
     lake.deploy("reader", q=query).run()
     rejected(lake, source, reason, at_ms=then, downstream=True)

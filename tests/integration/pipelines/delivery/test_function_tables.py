@@ -9,7 +9,7 @@ from confluent_kafka import Producer
 from pyspark.errors import StreamingQueryException
 
 from ops.drivers import control
-from ops.drivers.driver_status import _query_status
+from ops.drivers.driver_status import query_statuses
 from ops.scripts.deploy import deploy_script
 from ops.undo.plan import Request as RewindRequest
 from ops.undo.queries import queries_of
@@ -17,7 +17,11 @@ from ops.undo.rewind import rewind
 from pipelines.scripts.compiler.function_tables import require_declarable
 from pipelines.scripts.deployment.definition import ROLLFORWARD, Request, Script
 from pipelines.spark.commands import CommandWindow, unlisted
+from pipelines.tables.arrow.support import why_spark_writes
 from pipelines.tables.calls.executed import written_by
+from pipelines.tables.delta.log import NOTE_SETTING
+from pipelines.tables.owner import stamps_of
+from pipelines.tables.writer import Writer
 from statestore import failpoints
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.runtime.clock import now_ms
@@ -75,9 +79,10 @@ def test_an_adding_merge_and_an_append_are_undone_after_a_call_that_failed_betwe
     job.send("11")
     job.run()
     job.send("4")
-    with pytest.raises(StreamingQueryException, match="a bad revision"):
-        job.run()
-    assert [(0, 1500), (1, 1), (2, 2)] == lake.rows("totals", "k", "n")
+    for _ in range(2):
+        with pytest.raises(StreamingQueryException, match="a bad revision"):
+            job.run()
+    assert ([(0, 1900), (1, 1), (2, 2)], []) == (lake.rows("totals", "k", "n"), job.warnings)
 
     job.replace(factor=1)
     plan = "\n".join(job.preview(before_revision=2).lines())
@@ -119,10 +124,10 @@ def test_a_revision_that_follows_a_failed_call_gets_no_point_with_half_of_that_c
 
 @pytest.mark.full
 def test_on_the_engine_too_no_point_has_half_of_a_failed_call(lake, unique, kafka):
-    def deploy(factor):
+    def deploy(factor, tables="totals"):
         fields = {"totals": lake.sql_name("totals"), "outage": outage, "servers": kafka, "topic": unique}
         (file := lake.folder / "job.py").write_text(ON_ENGINE.format(**fields, factor=factor))
-        request = Request(unique, file, replaces=factor > 1, written_tables=lake.declared({"save": "totals"}))
+        request = Request(unique, file, replaces=True, written_tables=lake.declared({"save": tables}))
         assert ROLLFORWARD == deploy_script(request, settings, scripts.registry).script.queries[0].engine
         control.start(settings, scripts.registry, unique)
 
@@ -137,6 +142,8 @@ def test_on_the_engine_too_no_point_has_half_of_a_failed_call(lake, unique, kafk
     with WarmScripts(settings) as scripts:
         deploy(1)
         process("1")
+        control.stop(settings, scripts.registry, unique)
+        deploy(1, "totals later")
         outage.touch()
         with pytest.raises(StreamingQueryException, match="an outage"):
             process("11")
@@ -145,7 +152,7 @@ def test_on_the_engine_too_no_point_has_half_of_a_failed_call(lake, unique, kafk
         outage.unlink()
         deploy(100)
         process()
-        rewind(settings, scripts.registry, unique, RewindRequest(before_revision=2, reverts=True))
+        rewind(settings, scripts.registry, unique, RewindRequest(before_revision=3, reverts=True))
         process()
     assert [(1, 12)] == lake.rows("totals", "k", "n")
 
@@ -209,7 +216,7 @@ def test_a_forgotten_table_is_shown_and_rejects_the_rewind_until_it_is_declared(
     totals = f"file://{lake.path('totals')}"
     (warning,) = job.warnings
     assert f"has written to {totals}, which --writes does not name" in warning
-    advice = _query_status(job.row.script["queries"][0])["undo_advice"]
+    advice = query_statuses(job.row.script["queries"])[0]["undo_advice"]
     assert f"--writes save=file://{lake.path('rows')},{totals}`" in advice
     rejected(lake, job, "a target that is not declared", at_ms=now_ms())
 
@@ -225,7 +232,7 @@ def test_a_forgotten_table_is_shown_and_rejects_the_rewind_until_it_is_declared(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("writer", ["another job", "own note", "another query"])
+@pytest.mark.parametrize("writer", ["another job", "own note", "another query", "the script, between runs"])
 def test_a_change_that_is_not_the_functions_rejects_the_rewind(lake, writer):
     lake.create("totals", TOTALS)
     job = lake.deploy(
@@ -243,9 +250,11 @@ def test_a_change_that_is_not_the_functions_rejects_the_rewind(lake, writer):
         job.run("save")
         assert f"{job.name}.other writes it too" in job.warnings[0]
         return
+    if writer == "the script, between runs":
+        job.session.sql(f"INSERT INTO {lake.sql_name('totals')} VALUES (7, 7)")
     with job.driver():
         if writer == "own note":
-            job.session.conf.set("spark.databricks.delta.commitInfo.userMetadata", "ticket 7")
+            job.session.conf.set(NOTE_SETTING, "ticket 7")
         query = job.writer("save").trigger(processingTime="0 seconds").start()
         if writer == "another job":
             lake.session.sql(f"DELETE FROM {lake.sql_name('totals')}")
@@ -320,6 +329,14 @@ def test_the_target_of_each_kind_of_write_is_found(lake):
     assert {("delta", f"`spark_catalog`.`delta`.`{lake.path('c')}`")} == created
     harmless = [lambda: session.sql(f"OPTIMIZE {table}"), rows.write.format("noop").mode("append").save, unlisted_write]
     assert [set()] * len(harmless) == list(map(targets, harmless))
+
+
+def test_the_stamp_leaves_the_arrow_writer_on_and_a_note_of_the_script_does_not(lake):
+    session, writer = lake.session.newSession(), Writer("delta", options={"path": lake.path("rows")})
+    name, (_, stamp) = NOTE_SETTING, stamps_of("sales/save")
+    for note, reason in ((stamp, ""), ("ticket 7", f"{name} is set")):
+        session.conf.set(name, note)
+        assert reason == why_spark_writes(session, session.range(1).schema, writer)
 
 
 def test_a_deploy_rejects_what_cannot_be_declared(lake):

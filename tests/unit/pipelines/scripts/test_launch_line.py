@@ -143,11 +143,13 @@ def test_a_mistake_is_named_without_its_value(deploy, line, error):
 )
 def test_a_manifest_makes_the_request_of_the_command_line(deploy, tmp_path, field, words, entry):
     options = "--conf spark.a=1 --py-files lib.zip"
-    backfills = 'idempotent = ["q"]\nbackfill_into = { r = "t" }'
+    backfills = 'idempotent = ["q"]\nbackfill_into = { r = "t" }\nwrites = { q = ["a", "b"] }\nreads = { q = ["c"] }'
     (tmp_path / "pipelines.toml").write_text(f'[p]\n{field}\nspark_submit = "{options}"\n{backfills}')
     request = _request(tmp_path, "p", read_manifest(tmp_path)["p"], False)
     assert request.entry == entry
-    assert vars(request) | {"directory": None} == vars(deploy(f"{options} {words} --idempotent Q --backfill-into r=t"))
+    assert vars(request) | {"directory": None} == vars(
+        deploy(f"{options} {words} --idempotent Q --backfill-into r=t --writes Q=b,a --reads q=c")
+    )
     (tmp_path / "pipelines.toml").write_text(f'[p]\n{field}\nspark_submit = "--package x"')
     with pytest.raises(InvalidInput, match="unknown option"):
         read_manifest(tmp_path)

@@ -1,0 +1,20 @@
+"""Completes the point that a revision begins from with the marks of the tables that it is the first to declare."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pipelines.tables.base import TABLES, Mark
+from statestore.snapshots.points import PointStore
+
+
+def add_table_marks(store: PointStore, batch: int, sink: Mark | None) -> None:
+    """`sink` is a mark that was taken after this batch, and before any later call. The batch must have a point."""
+    if sink is None or TABLES not in sink:
+        return
+    point = store.read([each for each in store.entries() if each.batch == batch][-1])
+    if point.sink is not None and TABLES not in point.sink:
+        return
+    known = [] if point.sink is None else point.sink[TABLES]
+    if added := [each for each in sink[TABLES] if all(each["location"] != old["location"] for old in known)]:
+        store.put(replace(point, sink={**sink, TABLES: [*known, *added]}))
