@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from ops.actions.backfill_readers import sql_sink_folders, sql_sinks_of
 from ops.actions.script_process import ScriptProcess
-from ops.undo.plan import Difference
+from ops.undo.query_plan import Difference
 from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains

@@ -12,8 +12,8 @@ from ops.actions.rewind_readers import DROP_READERS
 from ops.actions.rewind_tables import Scope
 from ops.actions.unseen_queries import require_started
 from ops.machine.environment import Progress
-from ops.undo.plan import Difference, QueryPlan, ReaderPlan
 from ops.undo.queries import RewindableQuery, queries_of
+from ops.undo.query_plan import Difference, QueryPlan, ReaderPlan
 from ops.undo.scripts import Scripts
 from pipelines.admin.on_spark.points import SparkPosition
 from pipelines.checkpoint.entries import parse_offset

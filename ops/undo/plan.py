@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any
 
-from ops.terminal.output import counted, timestamp
-from pipelines.admin.rewind_sink_plan import SinkPlan
+from ops.terminal.output import timestamp
+from ops.undo.query_plan import Difference, QueryPlan, ReaderPlan
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.metastore.standing_warnings import OWED_BACKFILL, UNDONE_VERSIONS, StandingWarning
+from pipelines.metastore.standing_warnings import StandingWarning
 from statestore.errors import InvalidInput
-from statestore.snapshots.points import RestorePoint
 
 _DIFFERENCES = (
     "The replay can differ from the first pass in batch boundaries, late rows and columns of the current time."
@@ -65,138 +64,6 @@ class Request:
         # An agent of release 0.7.0 knows only the first four.
         fields = [(name, value) for at, (name, value) in enumerate(asdict(self).items()) if value or at < 4]
         return {name: list(value) if isinstance(value, tuple) else value for name, value in fields}
-
-
-class Difference(NamedTuple):
-    """Why a rewind can make a query, named as `pipeline.query`, lose rows or get others."""
-
-    query: str
-    reason: str
-
-    @property
-    def line(self) -> str:
-        """Its line in a plan."""
-        return f"  {self.query} can lose rows or get others: {self.reason}."
-
-
-class OwedBackfill(NamedTuple):
-    """A time range, in ms, that has to be backfilled again after a rewind, with these fields of `BackfillOptions`."""
-
-    from_ms: int
-    to_ms: int
-    options: Mapping[str, Any]
-
-    def warning(self, query: str) -> StandingWarning:
-        """The warning that stands until it has run."""
-        text = f"A backfill of {query} has to run again, once the query has caught up after its rewind."
-        return StandingWarning(query, OWED_BACKFILL, text, *self)
-
-
-@dataclass(frozen=True)
-class QueryPlan:
-    """One query's part of a rewind.
-
-    backfills: the time ranges, in ms, whose backfills into its own sink it undoes.
-    owed: those backfills with their options, and the ones to other destinations.
-    differences: those of this query, and of the queries that join its sink.
-    """
-
-    point: RestorePoint
-    sink: SinkPlan
-    offsets_again: int
-    backfills: tuple[tuple[int, int], ...] = ()
-    notes: tuple[str, ...] = ()
-    owed: tuple[OwedBackfill, ...] = ()
-    differences: tuple[Difference, ...] = ()
-
-    @property
-    def query(self) -> str:
-        """The query's name."""
-        return self.point.query
-
-    def lines(self) -> list[str]:
-        """The plan in sentences."""
-        point = self.point
-        place = (
-            "its start; rows from before that stay"
-            if point.batch < 0
-            else f"batch {point.batch}, revision {point.revision}"
-        )
-        return [
-            f"Query {self.query} goes back to {timestamp(point.at_ms)} UTC ({place}).",
-            *([f"  It reads {counted(self.offsets_again, 'offset')} again."] if self.offsets_again else []),
-            *(f"  Sink {each.sink}: {each.text}." for each in (self.sink, *self.sink.copies)),
-            *(f"  Table {each.location}: {each.text}." for each in self.sink.tables),
-            *(f"  Note: {note}." for note in (*self.sink.warnings, *self.notes)),
-            *(each.line for each in self.differences),
-        ]
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "query": self.query,
-            "point": self.point.to_json(),
-            "sink": self.sink.to_json(),
-            "offsets_again": self.offsets_again,
-            "backfills": [{"from_ms": start, "to_ms": end} for start, end in self.backfills],
-            "notes": list(self.notes),
-            "owed": [each._asdict() for each in self.owed],
-            "differences": [each._asdict() for each in self.differences],
-        }
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> QueryPlan:
-        # Release 0.7.0 stored only the ranges.
-        owed = stored.get("owed", [{**each, "options": {}} for each in stored["backfills"]])
-        return cls(
-            RestorePoint.from_json(stored["point"]),
-            SinkPlan.from_json(stored["sink"]),
-            stored["offsets_again"],
-            tuple((each["from_ms"], each["to_ms"]) for each in stored["backfills"]),
-            tuple(stored["notes"]),
-            tuple(OwedBackfill(**each) for each in owed),
-            tuple(Difference(**each) for each in stored.get("differences", ())),
-        )
-
-
-@dataclass(frozen=True)
-class ReaderPlan:
-    """A query that gets the replay through a Delta table, whether or not it goes back itself.
-
-    tables: its sources from which rows are removed. It has to pass over those versions.
-    has_run: it has a position in them.
-    needs_whole_commits: it has a watermark, or a query downstream of it has one.
-    """
-
-    query: str
-    tables: tuple[str, ...] = ()
-    has_run: bool = True
-    needs_whole_commits: bool = False
-    differences: tuple[Difference, ...] = ()
-
-    @property
-    def warning(self) -> StandingWarning | None:
-        """What stands until the query has passed the undone versions."""
-        if not (self.tables and self.has_run):
-            return None
-        text = f"Query {self.query} has yet to pass the versions that a rewind has undone in {', '.join(self.tables)}."
-        return StandingWarning(self.query, UNDONE_VERSIONS, f"{text} Do not VACUUM that table until the query has run.")
-
-    def lines(self, *, goes_back: bool) -> list[str]:
-        """The plan in sentences. They follow those of its `QueryPlan`, if it has one."""
-        return [
-            *([] if goes_back else [f"Query {self.query} has read no undone row, so it stays where it is."]),
-            *(f"  It passes over the undone versions of {each}." for each in self.tables),
-            *(["  For a week it reads whole commits, whatever its limits per batch."] * self.needs_whole_commits),
-            *(each.line for each in self.differences),
-        ]
-
-    def to_json(self) -> dict[str, Any]:
-        return {**vars(self), "tables": list(self.tables), "differences": [each._asdict() for each in self.differences]}
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> ReaderPlan:
-        differences = tuple(Difference(**each) for each in stored["differences"])
-        return cls(**{**stored, "tables": tuple(stored["tables"]), "differences": differences})
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from ops.actions.unseen_queries import records_of, started_queries
 from ops.machine.environment import Progress
 from ops.machine.small_session import session
 from ops.undo.differences import cut_back_tables, join_notes, judged, keeps_rows, of_joiners, with_verdicts
-from ops.undo.plan import Difference, OwedBackfill, QueryPlan
+from ops.undo.query_plan import Difference, OwedBackfill, QueryPlan
 from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.admin.on_spark.rewind import SparkRewind
 from pipelines.admin.rewind_backfills import backfill_refusal, owed_backfills

@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 from ops.actions.rewind_sinks import require_unread, restore_sink
 from ops.machine.environment import Progress
 from ops.undo.attempt import Attempt
-from ops.undo.plan import QueryPlan, RewindPlan
+from ops.undo.plan import RewindPlan
 from ops.undo.queries import RewindableQuery, queries_of
+from ops.undo.query_plan import QueryPlan
 from ops.undo.scripts import Scripts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry

@@ -15,13 +15,17 @@ from typing import Any, NamedTuple
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
+from pipelines.admin.on_spark.points import spark_point_store
+from pipelines.config.settings import Settings
 from pipelines.engine.data_errors import cause_of
+from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.standing_warnings import OTHER_WRITER, UNDECLARED_WRITE, StandingWarning, StandingWarnings
 from pipelines.plan.refs import SinkRef
+from pipelines.reads.as_of import point_store
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.lineage import location_of, target_location
-from pipelines.scripts.deployment.definition import QueryRecord
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord
 from pipelines.scripts.deployment.lineage import DeployedQuery, other_writers, records_of
 from pipelines.spark.commands import Commands, CommandWindow, unlisted
 from pipelines.spark.errors import CALL_ERRORS
@@ -37,6 +41,7 @@ from pipelines.tables.stamping import stamping
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
+from statestore.snapshots.points import PointStore
 
 log = structlog.get_logger()
 # A restore point is of one of the newest batches.
@@ -240,3 +245,17 @@ def findings_of(row: PipelineDefinition, record: QueryRecord, registry: Registry
             text = f"{location} is declared as a table of {record.name}, but {others} writes it too."
             warn(OTHER_WRITER, f"{text} A rewind is rejected while both do.")
     return Findings(reports, warn)
+
+
+def newest_mark(query: DeployedQuery, registry: Registry, settings: Settings) -> Mark | None:
+    """The sink's mark in the query's newest restore point, if there is one."""
+    row, record = registry.pipeline(query.pipeline), query.record
+    if record.rewind_obstacle:
+        return None
+    if record.engine == SPARK:
+        store: PointStore | None = spark_point_store(row, record.name, settings)
+    else:
+        stages = deployed_chains(row).get(record.name)
+        store = point_store(stages[0], settings) if stages else None
+    entries = [] if store is None else [each for each in store.entries() if not each.is_undone]
+    return store.read(entries[-1]).sink if store is not None and entries else None

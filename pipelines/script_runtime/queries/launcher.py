@@ -11,9 +11,8 @@ from typing import Any
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
+from pyspark.sql.streaming import DataStreamWriter
 
-from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.backfill.live import Backfill
 from pipelines.backfill.scripts.service import ScriptBackfills
 from pipelines.delivery.callback import GuardedCallback
@@ -38,13 +37,11 @@ from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.standing_warnings import UNDONE_VERSIONS, StandingWarnings
 from pipelines.metastore.statement import Job, add_query
 from pipelines.metastore.validate import deployed_body, find_body
-from pipelines.reads.as_of import point_store
 from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.deleted_checkpoint import require_checkpoint
 from pipelines.script_runtime.queries.delivery import delivered_mark, query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
-from pipelines.script_runtime.queries.function_tables import FunctionTables, findings_of
-from pipelines.script_runtime.queries.input_counts import initial_offsets
+from pipelines.script_runtime.queries.function_tables import FunctionTables, findings_of, newest_mark
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
@@ -56,8 +53,9 @@ from pipelines.script_runtime.queries.locations import (
 from pipelines.script_runtime.queries.lost_checkpoints import LostCheckpoints
 from pipelines.script_runtime.queries.old_rows import discard_rows_of_other_builds, query_build
 from pipelines.script_runtime.queries.redirects import redirected
-from pipelines.script_runtime.queries.running import EngineQuery, SparkQuery
+from pipelines.script_runtime.queries.running import EngineQuery
 from pipelines.script_runtime.queries.spark_points import SparkPoints, record_revision_without_points
+from pipelines.script_runtime.queries.spark_runs import SparkRuns
 from pipelines.script_runtime.queries.undone_versions import UndoneVersions
 from pipelines.script_runtime.queries.unfinished import find_unfinished
 from pipelines.script_runtime.queries.writes import WriteReports
@@ -74,13 +72,10 @@ from pipelines.scripts.deployment.declared_tables import tables_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.lineage import DeployedQuery
 from pipelines.scripts.deployment.variables import Secrets, script_folder
-from pipelines.spark.frames import cloned
-from pipelines.spark.java import trigger_interval_s
 from pipelines.spark.script_session import job_session
 from pipelines.spark.session import SparkStart
 from pipelines.spark.task_log import hide_task_failures
 from pipelines.spark.tuning import with_state_partitions
-from pipelines.tables.base import Mark
 from pipelines.tables.checkpoints import require_no_skipping
 from pipelines.tables.open import open_sink
 from pipelines.tables.writer import Writer
@@ -130,6 +125,7 @@ class Launcher:
         )
         self.backfills = ScriptBackfills(row, script, registry, self._settings, secrets)
         self.writes = WriteReports(row.name, script, self._settings)
+        self._runs = SparkRuns(queries, secrets, on_batch, ignores_intervals)
         self.reports_writes = True
         self.failed_writes: dict[str, FailedWrites] = {}
         self.spark_points: dict[str, SparkPoints] = {}
@@ -166,7 +162,7 @@ class Launcher:
 
     def run(self, frame: DataFrame, planned: PlannedQuery, native: DataStreamWriter) -> LiveQuery:
         """Register the query if it is new, and start it."""
-        self._require_wanted()
+        self._queries.require_open()
         for notice in planned.notices:
             log.warning(str(notice))
         if planned.is_new:
@@ -377,7 +373,7 @@ class Launcher:
             log.info("the query's new checkpoint is sized to Spark's cores", query=name, state_partitions=partitions)
         if location is not None and undone is not None:
             with with_state_partitions(session, partitions):
-                undone.cross(partial(self._start_once, pinned, planned, location, callback))
+                undone.cross(partial(self._runs.start_once, pinned, planned, location, callback))
             if planned.record.tables:
                 self.writes.report_later(
                     partial(StandingWarnings(self._registry.engine).end, self._row.name, name, UNDONE_VERSIONS)
@@ -386,10 +382,9 @@ class Launcher:
             arrow.starting(location or f"file:{script_folder(self._settings.home, self._row.name).absolute()}"),
             with_state_partitions(session, partitions),
         ):
-            started = _started(native, writer)
+            query = self._runs.start(session, planned, native)
         if location is not None:
-            self.checkpoints.started(session, planned, location, started.id)
-        query = self._spark_query(session, planned, started)
+            self.checkpoints.started(session, planned, location, query.id)
 
         def close() -> None:
             if callback is not None:
@@ -402,7 +397,7 @@ class Launcher:
         query.run(self._on_batch, close)
         if points is not None:
             points.follow(lambda: query.activity.finished_batch)
-        self.backfills.on_spark(frame, planned, started.id, query.execution, lambda: query.isActive)
+        self.backfills.on_spark(frame, planned, query.id, query.execution, lambda: query.isActive)
         return query
 
     def _check_checkpoint(self, frame: DataFrame, planned: PlannedQuery, location: str) -> None:
@@ -411,42 +406,6 @@ class Launcher:
         require_no_skipping(frame.sparkSession, planned.writer, location)
         if warning is not None:
             self.checkpoints.allow(warning)
-
-    def _spark_query(self, session: SparkSession, planned: PlannedQuery, started: StreamingQuery) -> SparkQuery:
-        return SparkQuery(
-            self._queries,
-            planned.record,
-            started,
-            session.sparkContext,
-            self._secrets,
-            interval_s=0.0 if self._ignores_intervals else trigger_interval_s(session, planned.writer.trigger),
-            is_continuous=planned.writer.is_continuous,
-            initial=partial(initial_offsets, session, started),
-        )
-
-    def _start_once(
-        self, frame: DataFrame, planned: PlannedQuery, location: str, callback: GuardedCallback | None
-    ) -> Callable[[], None]:
-        """See `StartOnce`. The script's listeners and its `awaitAnyTermination` do not notice this run."""
-        self._require_wanted()
-        session = cloned(frame.sparkSession)
-        native = stream_writer(jvm.frame_of(session, jvm.analyzed(frame)), planned.writer)
-        if callback is not None:
-            native.foreachBatch(working_for(planned.record.name)(callback))
-        started = _started(native.option("checkpointLocation", location).trigger(once=True), planned.writer)
-        query = self._spark_query(session, planned, started)
-        query.is_awaited = False
-        query.run(self._on_batch, lambda: None)
-
-        def await_end() -> None:
-            query.await_success()
-            self._require_wanted()
-
-        return await_end
-
-    def _require_wanted(self) -> None:
-        if self._queries.is_signalled or self._queries.is_closing:
-            raise KeyboardInterrupt
 
     def _begin_points(
         self, frame: DataFrame, planned: PlannedQuery, location: str, tables: FunctionTables | None
@@ -504,18 +463,9 @@ class Launcher:
         record = planned.record
         declared = tables_of(self._script.written_tables, record, self._script.queries)
         findings = findings_of(self._row, record, self._registry, self.writes) if self.reports_writes else None
-        query, last_mark = DeployedQuery(self._row.name, record), partial(self._last_mark, record)
+        query = DeployedQuery(self._row.name, record)
+        last_mark = partial(newest_mark, query, self._registry, self._settings)
         return FunctionTables(session, query, declared, self._secrets.masked, findings, last_mark)
-
-    def _last_mark(self, record: QueryRecord) -> Mark | None:
-        if record.rewind_obstacle:
-            return None
-        if record.engine != SPARK:
-            store = point_store(self._deployed[record.name][0], self._settings)
-        else:
-            store = spark_point_store(self._registry.pipeline(self._row.name), record.name, self._settings)
-        entries = [] if store is None else [each for each in store.entries() if not each.is_undone]
-        return store.read(entries[-1]).sink if store is not None and entries else None
 
     def _guarding(self, planned: PlannedQuery, tables: FunctionTables | None) -> dict[str, Any]:
         query, is_followed = planned.record.name, self.reports_writes and is_callback(planned.writer)
@@ -536,9 +486,3 @@ class Launcher:
             "observer": self.backfills.follow_calls(planned, self.writes.report_calls) if is_followed else None,
             "failed_writes": self.failed_writes.setdefault(query, FailedWrites(query, self._secrets.masked)),
         }
-
-
-def _started(native: DataStreamWriter, writer: Writer) -> StreamingQuery:
-    if writer.table is None:
-        return native.start()
-    return native.toTable(writer.table, **{key: writer.options[key] for key in writer.options.keys() & {"path"}})

@@ -53,6 +53,11 @@ class Queries:
         """The queries that have not terminated."""
         return [query for query in self.all().values() if query.isActive]
 
+    def require_open(self) -> None:
+        """Raise KeyboardInterrupt if the driver is stopping, so that no query may start."""
+        if self.is_signalled or self.is_closing:
+            raise KeyboardInterrupt
+
     def add(self, query: LiveQuery) -> None:
         """Register a query that is about to run."""
         with self.changed:

@@ -5,7 +5,8 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from ops.undo import restore
-from ops.undo.plan import QueryPlan, Request, RewindPlan
+from ops.undo.plan import Request, RewindPlan
+from ops.undo.query_plan import QueryPlan
 from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import STOP, RestorePoint

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from ops.undo import planner
-from ops.undo.plan import Difference, ReaderPlan, Request, RewindPlan, RewindResult
+from ops.undo.plan import Request, RewindPlan, RewindResult
+from ops.undo.query_plan import Difference, ReaderPlan
 from pipelines.checkpoint.gaps import Gap, before, before_content
 from pipelines.metastore.command import put
 from pipelines.metastore.decide import decide

@@ -119,12 +119,27 @@ def test_a_rewind_and_a_readers_start_survive_a_kill_at_every_step(lake, kill_at
     chain.process()
     assert ([1, 2, 2, 3, 11], [1, 2, 3, 11], [(1, 12), (2, 2), (3, 3)]) == chain.rows()
 
-    # Into the replay, so that silver has two gaps ahead, and then to before both.
+    # To after the replay, and then to before both rewinds.
     for at_ms in (now_ms(), then):
         chain.process(5, factor=100)
         chain.bronze.rewind(at_ms=at_ms, downstream=True)
         chain.process()
     assert ([1, 2, 2, 3, 5, 5, 11], [1, 2, 3, 5, 11], [(1, 12), (2, 2), (3, 3), (5, 5)]) == chain.rows()
+
+
+@pytest.mark.full
+def test_a_reader_that_stays_stopped_through_two_rewinds_passes_both_gaps(lake):
+    source = lake.deploy("bronze", q=bronze)
+    reader = lake.deploy("silver", q=lambda job: job.to(job.stream("bronze").dropDuplicates(), "silver"))
+    feed(source, 1)
+    reader.run()
+    for value in (2, 3):
+        then = now_ms()
+        feed(source, value, factor=100)
+        source.rewind(at_ms=then, downstream=True)
+        source.run()
+    reader.run()
+    assert [1, 2, 3] == lake.rows("silver")
 
 
 @pytest.mark.full

@@ -6,7 +6,8 @@ from dataclasses import asdict
 
 import pytest
 
-from ops.undo.plan import QueryPlan, Request, RewindPlan
+from ops.undo.plan import Request, RewindPlan
+from ops.undo.query_plan import QueryPlan
 from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.metastore.decide import decide
 from pipelines.metastore.statement import BEGIN, END, PLAN, Job, RewindStep, add_query, deploy_job, rewind_step
