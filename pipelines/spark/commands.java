@@ -17,16 +17,16 @@ import org.apache.spark.sql.execution.ui.SparkListenerSQLExecutionStart;
 // Posted twice, so that the listener sees its start and its end in order with Spark's events.
 public class Window implements SparkListenerEvent {
     public final String tag;
-    public final List tagged = new ArrayList();
-    public final List unattributed = new ArrayList();
+    // The fields of `Commands`, in their order.
+    public final List[] commands = {new ArrayList(), new ArrayList(), new ArrayList()};
     public final CountDownLatch closed = new CountDownLatch(1);
 
     public Window(String tag) {
         this.tag = tag;
     }
 
-    public List commands(boolean isTagged) {
-        return isTagged ? tagged : unattributed;
+    public List commands(int field) {
+        return commands[field];
     }
 
     public boolean logEvent() {
@@ -37,13 +37,15 @@ public class Window implements SparkListenerEvent {
 public class CommandListener extends SparkListener {
     private final SparkContext context;
     private final String ignoredTag;
+    private final String scriptTag;
     private final List windows = new ArrayList();
     // For each running execution, the lists that are to get its command.
     private final Map running = new HashMap();
 
-    public CommandListener(SparkContext context, String ignoredTag) {
+    public CommandListener(SparkContext context, String ignoredTag, String scriptTag) {
         this.context = context;
         this.ignoredTag = ignoredTag;
+        this.scriptTag = scriptTag;
         context.listenerBus().addToQueue(this, "rollforwardCommands");
     }
 
@@ -72,13 +74,14 @@ public class CommandListener extends SparkListener {
     private void started(SparkListenerSQLExecutionStart start) {
         if (start.jobTags().contains(ignoredTag)) return;
         List tagged = new ArrayList();
-        List unattributed = new ArrayList();
+        List others = new ArrayList();
         for (Iterator each = windows.iterator(); each.hasNext();) {
             Window window = (Window) each.next();
-            if (start.jobTags().contains(window.tag)) tagged.add(window.tagged);
-            else if (start.jobGroupId().isEmpty()) unattributed.add(window.unattributed);
+            if (start.jobTags().contains(window.tag)) tagged.add(window.commands(0));
+            else if (start.jobTags().contains(scriptTag)) others.add(window.commands(1));
+            else if (start.jobGroupId().isEmpty()) others.add(window.commands(2));
         }
-        List lists = tagged.isEmpty() ? unattributed : tagged;
+        List lists = tagged.isEmpty() ? others : tagged;
         if (!lists.isEmpty()) running.put(Long.valueOf(start.executionId()), lists);
     }
 

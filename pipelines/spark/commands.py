@@ -21,16 +21,22 @@ from pipelines.spark.java import is_stopped
 from pipelines.spark.scala import compiled_instance
 
 _SOURCE = files(__package__).joinpath("commands.java").read_text(encoding="utf-8")
-_IGNORED = "rollforward-own-write"
+_IGNORED, _SCRIPT = "rollforward-own-write", "rollforward-script"
 _TIMEOUT_S = 60
 _listeners: WeakKeyDictionary[SparkContext, Any] = WeakKeyDictionary()
 _creating = threading.Lock()
 
 
 class Commands(NamedTuple):
-    """Catalyst's plans of the commands of the block's thread, and of those that any other may have run for it."""
+    """Catalyst's plans of the commands that have run during a block.
+
+    own: those of its thread.
+    of_script: those of a thread that has called `tag_script_thread`.
+    unattributed: those that any other thread may have run for the block.
+    """
 
     own: list[Any]
+    of_script: list[Any]
     unattributed: list[Any]
 
 
@@ -50,7 +56,12 @@ class CommandWindow:
         self._session.sparkContext.removeJobTag(self._tag)
         if not self._listener.close(self._window, _TIMEOUT_S):
             return None
-        return Commands(*(list(self._window.commands(is_tagged)) for is_tagged in (True, False)))
+        return Commands(*(list(self._window.commands(field)) for field in range(len(Commands._fields))))
+
+
+def tag_script_thread(session: SparkSession) -> None:
+    """From now on, this thread's commands are known not to be those of another thread's block."""
+    session.sparkContext.addJobTag(_SCRIPT)
 
 
 @contextmanager
@@ -68,5 +79,5 @@ def unlisted(session: SparkSession) -> Iterator[None]:
 def _listener(context: SparkContext) -> Any:
     with _creating:
         if context not in _listeners:
-            _listeners[context] = compiled_instance(_SOURCE, "CommandListener", context._jsc.sc(), _IGNORED)
+            _listeners[context] = compiled_instance(_SOURCE, "CommandListener", context._jsc.sc(), _IGNORED, _SCRIPT)
         return _listeners[context]

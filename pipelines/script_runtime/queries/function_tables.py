@@ -27,7 +27,7 @@ from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.compiler.lineage import location_of, target_location
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
 from pipelines.scripts.deployment.lineage import DeployedQuery, other_writers, records_of
-from pipelines.spark.commands import Commands, CommandWindow, unlisted
+from pipelines.spark.commands import Commands, CommandWindow, tag_script_thread, unlisted
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.java import is_stopped
 from pipelines.spark.scala import active
@@ -99,6 +99,8 @@ class FunctionTables:
         self._identity = ""
         self._written: list[SinkRef] = []
         self._warned: set[str] = set()
+        if declared:
+            tag_script_thread(session)
 
     @property
     def is_declared(self) -> bool:
@@ -196,12 +198,18 @@ class FunctionTables:
             reports.report_declared(self._query, declared)
         if commands is None:
             self._report_target(_UNLISTED, is_restorable=False)
-            commands = Commands([], [])
+            commands = Commands([], [], [])
         with active(self._session), unlisted(self._session):
             own = [*written, *self._targets_of(commands.own)]
             # A guess must not enter the lineage, but it has to keep a rewind from being inexact.
             guessed = self._targets_of(commands.unattributed) if self._tables else []
             locations = {ref: self._masked(target_location(self._session, ref)) for ref in (*own, *guessed)}
+            of_script = {
+                self._masked(target_location(self._session, ref)) for ref in self._targets_of(commands.of_script)
+            }
+        # Such a commit has the pipeline's stamp, so nothing else shows that no replay would write it again.
+        for location in of_script.intersection(declared):
+            self._report_target(f"{location} from the script's own thread", is_restorable=False)
         for ref, location in locations.items():
             if ref in own:
                 reports.report_output(self._query, location)
@@ -220,8 +228,8 @@ class FunctionTables:
             self._query, target, is_restorable=is_restorable, timeout_s=timeout_s
         )
         if self._tables and is_listed:
-            text = f"The function of {self._query}, or another thread during its call, has written to {target}"
-            self._warn(UNDECLARED_WRITE, f"{text}, which --writes does not name. A rewind is rejected until it does.")
+            text = f"During a call of the function of {self._query}, there was a write to {target}."
+            self._warn(UNDECLARED_WRITE, f"{text} --writes does not declare that, so a rewind is rejected.")
 
     def _warn(self, kind: str, text: str) -> None:
         if self._findings is not None and text not in self._warned:

@@ -64,7 +64,7 @@ def writes_advice(query: str, targets: Mapping[str, Targets]) -> str:
     """What to declare for a function; empty if it has written nothing undeclared. `targets` has all queries of its script."""
     own = targets[query]
     if others := [target for target, is_restorable in own.undeclared.items() if not is_restorable]:
-        return f"A rewind cannot undo the function of {query}: it writes to {', '.join(others)}, and only Delta tables are restored."
+        return f"A rewind cannot undo the function of {query}, because of writes to {', '.join(others)}. Only its own Delta tables can be declared."
     if not own.undeclared:
         return ""
     # The option replaces all declarations.

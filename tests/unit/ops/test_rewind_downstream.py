@@ -46,7 +46,7 @@ def test_the_advice_is_a_line_for_the_shell_or_names_what_cannot_be_declared():
     }
     assert "" == writes_advice("done", targets)
     assert "`--replace --writes done=/x --writes 'q=/a,/b c'`" in writes_advice("q", targets)
-    assert "it writes to jdbc sums, and only" in writes_advice("sums", targets)
+    assert "because of writes to jdbc sums. Only" in writes_advice("sums", targets)
 
 
 class Metastore(Memory):

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from threading import Barrier
 from unittest.mock import Mock
 
 import pytest
@@ -215,7 +216,7 @@ def test_a_forgotten_table_is_shown_and_rejects_the_rewind_until_it_is_declared(
     job.run()
     totals = f"file://{lake.path('totals')}"
     (warning,) = job.warnings
-    assert f"has written to {totals}, which --writes does not name" in warning
+    assert f"a write to {totals}. --writes does not declare that" in warning
     advice = query_statuses(job.row.script["queries"])[0]["undo_advice"]
     assert f"--writes save=file://{lake.path('rows')},{totals}`" in advice
     rejected(lake, job, "a target that is not declared", at_ms=now_ms())
@@ -262,6 +263,22 @@ def test_a_change_that_is_not_the_functions_rejects_the_rewind(lake, writer):
         query.processAllAvailable()
     assert "another writer has changed rows" in job.warnings[0]
     rejected(lake, job, "another writer has changed rows", at_ms=then)
+
+
+@pytest.mark.full
+def test_a_write_of_the_scripts_own_thread_during_a_call_rejects_the_rewind(lake):
+    lake.create("totals", TOTALS)
+    meeting = Barrier(2, timeout=60)
+    job = lake.deploy("sales", save=calling(lambda *_: [meeting.wait(), meeting.wait()]), writes={"save": "totals"})
+    job.send("1")
+    with job.driver():
+        query = job.writer("save").start()
+        meeting.wait()
+        job.session.sql(f"INSERT INTO {lake.sql_name('totals')} VALUES (7, 7)")
+        meeting.wait()
+        query.awaitTermination()
+    assert "totals from the script's own thread" in job.warnings[0]
+    rejected(lake, job, "from the script's own thread", at_ms=now_ms())
 
 
 @pytest.mark.full
