@@ -25,7 +25,7 @@ from tests.support.repairs.histories import (
     rounds_of,
 )
 from tests.support.repairs.lake import Lake
-from tests.support.repairs.shapes import APPEND, CHANGING, HOUR_S, REWIND, SCALES, SHAPES, SINGLE, Query, Record
+from tests.support.repairs.shapes import APPEND, CHANGING, HOUR_S, REWIND, SCALES, SHAPES, SINGLE, UPSERT, Query, Record
 from tests.support.sinks import DELTA_OPTIONS, delta_jars
 from tests.support.waiting import await_
 from tests.support.warm_scripts import WarmScripts
@@ -228,15 +228,18 @@ def test_an_undone_revisions_backfills_of_upserted_windows_are_owed_until_they_r
 
 
 @pytest.mark.full
-def test_a_rewind_of_a_declared_function_undoes_its_backfill_too(started):
-    lake = started(Query("appended", sink=APPEND))
+@pytest.mark.parametrize(
+    "query", [Query("saved", sink=APPEND), replace(*SHAPES["upsert of windows"], name="saved", sink=UPSERT)]
+)
+def test_a_rewind_of_a_declared_function_undoes_its_backfill_too(started, query):
+    lake = started(query)
     lake.process(RECORDS[0])
-    lake.replace({"appended": SCALES})
-    lake.backfill("appended", range(CLOSED_HOUR, OPEN_HOUR))
-    assert lake.right_rows("appended") != lake.rows("appended")
+    lake.replace({"saved": SCALES})
+    lake.backfill("saved", range(CLOSED_HOUR, OPEN_HOUR))
+    assert lake.right_rows("saved") != lake.rows("saved")
 
     lake.rewind(Request(before_revision=2, reverts=True))
     lake.process(RECORDS[1])
 
     assert [OWED_BACKFILL] == [each.kind for each in lake.warnings()]
-    lake.require_right(["appended"])
+    lake.require_right(["saved"])

@@ -36,6 +36,7 @@ from tests.support.repairs.shapes import (
     SHOPS,
     SINGLE,
     SKEWED,
+    UPSERT,
 )
 
 _COLUMNS = "ts timestamp, shop string, amount long"
@@ -57,7 +58,7 @@ class Lake:
         with closing(sqlite3.connect(folder / "sums.db")) as database:
             database.execute("CREATE TABLE sums (second, shop, amount, PRIMARY KEY (second, shop))")
         for query in queries:
-            merged = {ADD: query.name, APPEND_AND_ADD: f"{query.name}_totals"}.get(query.sink)
+            merged = {ADD: query.name, UPSERT: query.name, APPEND_AND_ADD: f"{query.name}_totals"}.get(query.sink)
             for table in filter(None, (query.upstream, merged)):
                 session.sql(f"CREATE TABLE delta.`{self._table(table)}` ({_COLUMNS}) USING delta")
             if query.joins:
@@ -104,7 +105,7 @@ class Lake:
         constants = {"SERVERS": self._settings.bootstrap_servers, "FOLDER": str(self._folder), "PREFIX": self.name}
         file = self._folder / f"{pipeline}.py"
         file.write_text(script_of(queries, bugs, **constants))
-        idempotent = tuple(f"{each.name}=ts,shop" for each in queries if each.sink == DATABASE)
+        idempotent = tuple(f"{each.name}=ts,shop" for each in queries if each.sink in (DATABASE, UPSERT))
         tables = {each.name: (str(self._table(each.name)),) for each in queries if each.sink in FUNCTIONS}
         request = Request(pipeline, file, replaces=replaces, idempotent=idempotent, written_tables=tables)
         deploy_script(request, self._settings, self._registry)

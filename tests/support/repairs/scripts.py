@@ -1,12 +1,11 @@
 """Writes the PySpark script of some queries of `shapes`."""
 
-from tests.support.repairs.shapes import BUGS, DATABASE, FUNCTIONS
+from tests.support.repairs.shapes import ADD, APPEND, APPEND_AND_ADD, BUGS, DATABASE, FUNCTIONS, UPSERT
 
 _BEGINNING = """
 import sqlite3
 from contextlib import closing
 from datetime import datetime
-from functools import partial
 
 from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
@@ -42,22 +41,17 @@ def upsert(batch, batch_id):
         database.executemany("REPLACE INTO sums VALUES (?, ?, ?)", rows)
 
 
-def append(name, batch, batch_id):
-    batch.write.format("delta").mode("append").save(f"{FOLDER}/tables/{name}")
-
-
-def add(name, batch, batch_id):
+def add(name, batch):
     hours = batch.groupBy(F.date_trunc("hour", "ts").alias("ts"), "shop").agg(F.sum("amount").alias("amount"))
+    merge(name, hours, "t.amount + h.amount")
+
+
+def merge(name, hours, amount):
     hours.createOrReplaceTempView("hours")
-    batch.sparkSession.sql(
+    hours.sparkSession.sql(
         f"MERGE INTO delta.`{FOLDER}/tables/{name}` t USING hours h ON t.ts = h.ts AND t.shop = h.shop "
-        "WHEN MATCHED THEN UPDATE SET amount = t.amount + h.amount WHEN NOT MATCHED THEN INSERT *"
+        f"WHEN MATCHED THEN UPDATE SET amount = {amount} WHEN NOT MATCHED THEN INSERT *"
     )
-
-
-def append_and_add(name, batch, batch_id):
-    append(name, batch, batch_id)
-    add(f"{name}_totals", batch, batch_id)
 
 
 class Reminders(StatefulProcessor):
@@ -73,6 +67,13 @@ class Reminders(StatefulProcessor):
         yield Row(ts=datetime.fromtimestamp(expiredTimerInfo.getExpiryTimeInMs() / 1000), shop=key[0], amount=0)
 
 """
+_APPENDING = 'batch.write.format("delta").mode("append").save(FOLDER + "/tables/NAME")'
+_BODIES = {
+    APPEND: _APPENDING,
+    ADD: 'add("NAME", batch)',
+    UPSERT: 'merge("NAME", batch, "h.amount")',
+    APPEND_AND_ADD: f'{_APPENDING}; add("NAME_totals", batch)',
+}
 
 
 def script_of(queries, bugs, **constants):
@@ -85,10 +86,12 @@ def script_of(queries, bugs, **constants):
 def _statement(query, bug):
     limit = f", maxOffsetsPerTrigger={query.limit}" if query.limit else ""
     source = f'topic("{query.topic}"{limit})' if query.topic else f'changes("{query.upstream}")'
+    function = ""
     if query.sink == DATABASE:
         sink = '.outputMode("update").foreachBatch(upsert).start()'
     elif query.sink in FUNCTIONS:
-        sink = f'.foreachBatch(partial({query.sink}, "{query.name}")).start()'
+        function = f"def save_{query.name}(batch, batch_id):\n    {_BODIES[query.sink].replace('NAME', query.name)}\n"
+        sink = '.outputMode("update")' * (query.sink == UPSERT) + f".foreachBatch(save_{query.name}).start()"
     else:
         sink = f'.format("{query.sink}").start(f"{{FOLDER}}/tables/{query.name}")'
-    return f'writer({source}{bug}{query.steps}, "{query.name}"){sink}'
+    return f'{function}writer({source}{bug}{query.steps}, "{query.name}"){sink}'

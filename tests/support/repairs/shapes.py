@@ -13,7 +13,7 @@ HOUR_S = 3600
 DELAY_S = HOUR_S + 330
 DELTA, FILES, DATABASE = "delta", "parquet", "database"
 # The functions of `scripts.py` that write a Delta table. `APPEND_AND_ADD` writes a second one, which is not declared.
-APPEND, ADD, APPEND_AND_ADD = FUNCTIONS = "append", "add", "append_and_add"
+APPEND, ADD, UPSERT, APPEND_AND_ADD = FUNCTIONS = "append", "add", "upsert", "append and add"
 # The topics get the same records: spread over three partitions, in one, each round in one of three, and spread again
 # but only after the others were processed.
 SPREAD, SINGLE, SKEWED, FOLLOWING = "spread", "single", "skewed", "following"
