@@ -108,32 +108,26 @@ def plan_members(
     scope = Scope(names, [each.query.full_name for each in members if each.upstream])
     for member in members:
         query, script = member.query, scripts[member.query.row.name]
-        sources = [each for parent in member.upstream for each in parent.undone if _reads(query, each.location)]
+        undone = dict.fromkeys(each for parent in member.upstream for each in parent.undone)
+        sources = [each for each in undone if any(overlaps(table, each.location) for table in query.record.tables)]
         on_progress(query.name, "checking its input, state and sink")
-        point = _point_of(query, points.get(query.full_name), list(dict.fromkeys(sources)), scripts)
+        point = _point_of(query, points.get(query.full_name), sources, scripts)
         if point is not None:
             member.plan = query.check(point, script, scope)
             has_readers = any(member in each.upstream for each in members)
             member.undone = list(_undone_by(query, member.plan, scripts)) if has_readers else ()
         if member.upstream:
-            member.reader = ReaderPlan(
-                query.name, tuple(dict.fromkeys(each.location for each in sources)), _has_run(query)
-            )
-        if member.reader is not None and member.plan is not None:
-            skipped = [each.location for each in sources if each.has_changes and _skips_changes(query, each.location)]
-            differences = tuple(Difference(query.full_name, _SKIPS.format(each)) for each in dict.fromkeys(skipped))
-            member.reader = replace(member.reader, differences=differences)
+            member.reader = _reader_plan(query, sources)
     for member in members:
         if member.reader is not None and _verdict(member.query, scripts).drops_late_rows:
             _protect_watermark(member, scripts)
 
 
-def _reads(query: RewindableQuery, location: str) -> bool:
-    return any(overlaps(table, location) for table in query.record.tables)
-
-
-def _skips_changes(query: RewindableQuery, location: str) -> bool:
-    return (location, SKIP_CHANGES) in query.record.change_options
+def _reader_plan(query: RewindableQuery, sources: Sequence[Undone]) -> ReaderPlan:
+    changed = (each.location for each in sources if each.has_changes)
+    skipped = (location for location in changed if (location, SKIP_CHANGES) in query.record.change_options)
+    differences = tuple(Difference(query.full_name, _SKIPS.format(location)) for location in skipped)
+    return ReaderPlan(query.name, tuple(each.location for each in sources), _has_run(query), differences=differences)
 
 
 def _has_run(query: RewindableQuery) -> bool:
@@ -161,12 +155,7 @@ def _point_of(
         return None if newest is None else query.read(newest)
     from pipelines.admin.on_spark.readers import planned_offsets
 
-    streams = _verdict(query, scripts).streams or ()
-    for each in sources:
-        if not each.table_id or (each.location, True) not in streams or (each.location, False) in streams:
-            raise _rejected(
-                query, f"it reads {each.location} through a file source, which cannot pass over removed rows"
-            )
+    _require_passable(query, sources, _verdict(query, scripts))
     if newest is None:
         lines = scripts[query.row.name].call(query.name, planned_offsets)
         # Such a query begins anew whenever it starts.
@@ -184,6 +173,17 @@ def _point_of(
         f"it has no restore point from before the undone rows of {tables}",
         f"choose a later time, or {DROP_READERS}",
     )
+
+
+def _require_passable(query: RewindableQuery, sources: Sequence[Undone], verdict: ReplayVerdict) -> None:
+    streams = verdict.streams or ()
+    for each in sources:
+        if not each.table_id or (each.location, True) not in streams or (each.location, False) in streams:
+            raise _rejected(
+                query, f"it reads {each.location} through a file source, which cannot pass over removed rows"
+            )
+    if verdict.tracks_schema:
+        raise _rejected(query, "it sets schemaTrackingLocation, whose log cannot pass over undone versions")
 
 
 def _has_read(lines: Sequence[str], sources: Sequence[Undone]) -> bool:

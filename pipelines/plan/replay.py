@@ -57,6 +57,7 @@ class ReplayVerdict:
     streams: its sources. Kafka's have no location, and count as one. None if its driver has not recorded them.
     drops_late_rows: it has a watermark, behind which it ignores rows.
     offsets_limit: the lowest `maxOffsetsPerTrigger` of its sources; 0 if none has any.
+    tracks_schema: a source keeps a log of its table's schemas.
     """
 
     causes: tuple[Cause, ...] = ()
@@ -68,6 +69,7 @@ class ReplayVerdict:
     streams: tuple[TableRef, ...] | None = None
     drops_late_rows: bool = False
     offsets_limit: int = 0
+    tracks_schema: bool = False
 
     @property
     def against_backfills(self) -> tuple[Cause, ...]:
@@ -97,7 +99,7 @@ class ReplayVerdict:
         causes = tuple(map(Cause, stored["causes"]))
         optional = {
             name: stored[name]
-            for name in ("sink_obstacle", "has_state", "drops_late_rows", "offsets_limit")
+            for name in ("sink_obstacle", "has_state", "drops_late_rows", "offsets_limit", "tracks_schema")
             if name in stored
         }
         if stored.get("streams") is not None:

@@ -55,9 +55,21 @@ public class CommandListener extends SparkListener {
         return window;
     }
 
-    public boolean close(Window window, int timeoutSeconds) throws InterruptedException {
+    // An interrupt is left for Spark, so that it cannot fail a call that has succeeded.
+    public boolean close(Window window, int timeoutSeconds) {
         context.listenerBus().post(window);
-        return window.closed.await((long) timeoutSeconds, TimeUnit.SECONDS);
+        boolean isInterrupted = false;
+        try {
+            while (true) {
+                try {
+                    return window.closed.await((long) timeoutSeconds, TimeUnit.SECONDS);
+                } catch (InterruptedException interrupt) {
+                    isInterrupted = true;
+                }
+            }
+        } finally {
+            if (isInterrupted) Thread.currentThread().interrupt();
+        }
     }
 
     public void onOtherEvent(SparkListenerEvent event) {

@@ -59,6 +59,9 @@ def test_dagster_handles_a_night_on_call(user):
     broker = stack["bootstrap_servers"]
     evening = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=3)
 
+    def copied_batches():
+        return sorted(each["batch"] for each in user.poll("rollforward snapshots list riders --json")["snapshots"])
+
     def ride(station, *minutes):
         times = (evening + timedelta(minutes=each) for each in minutes)
         send(broker, "rides", *({"station": station, "started": at.isoformat()} for at in times), key="station")
@@ -108,7 +111,8 @@ def test_dagster_handles_a_night_on_call(user):
     assert "removes the rows" in user.run(f"rollforward deploy riders.py --pipeline riders --packages {DELTA}")
     user.run("rollforward start riders")
     user.await_equal(["ada", "bo"], riders)
-    user.await_equal(True, lambda: bool(user.poll("rollforward snapshots list riders --json")["rewind"]["earliest_ms"]))
+    user.await_equal([-1, 0], copied_batches)
+    assert "A rewind reaches back" in user.read("rollforward snapshots list riders")
     driver = user.status("riders")["pid"]
     os.kill(driver, signal.SIGSTOP)
     shutil.rmtree("checkpoints/riders")
@@ -119,7 +123,7 @@ def test_dagster_handles_a_night_on_call(user):
     recovery = finished_runs(stack, "recover_pipeline")[1]
     assert ("SUCCESS", "snapshot") == (recovery["status"], recovery["rollforward/plan"])
     user.run("rollforward stop riders")
-    assert 2 == len(user.poll("rollforward snapshots list riders --json")["snapshots"])
+    assert 3 == len(copied_batches())
 
     # An alert says that the pipeline has stalled. Its run replaces the driver.
     driver = user.status("bikes")["pid"]

@@ -106,9 +106,12 @@ def replay_verdict(
         TableRef(masked(location_of(session, name, options.get("path", ""), None)), format_named(name).has_versions)
         for name, options in stream_sources(frame)
     )
-    is_timed = drops_late_rows(frame, writer.output_mode)
     return ReplayVerdict(
-        causes, static, sink is not None, filters, obstacle, is_stateful, tuple(streams), is_timed, offsets_limit(frame)
+        *(causes, static, sink is not None, filters, obstacle, is_stateful),
+        streams=tuple(streams),
+        drops_late_rows=drops_late_rows(frame, writer.output_mode),
+        offsets_limit=offsets_limit(frame),
+        tracks_schema=any("schematrackinglocation" in options for _, options in stream_sources(frame)),
     )
 
 

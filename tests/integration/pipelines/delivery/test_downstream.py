@@ -291,7 +291,7 @@ def test_a_reader_gets_what_another_writer_has_appended_during_the_rewind(lake, 
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("kind", ["files", "late version", "function", "watermark"])
+@pytest.mark.parametrize("kind", ["files", "late version", "function", "watermark", "schema"])
 def test_one_reader_that_cannot_go_back_rejects_the_whole_plan(lake, kind):
     def appending(job):
         return job.numbers().writeStream.foreachBatch(
@@ -315,6 +315,7 @@ def test_one_reader_that_cannot_go_back_rejects_the_whole_plan(lake, kind):
         "late version": (copy("bronze", "x", startingVersion=2), "no restore point from before"),
         "function": (lambda job: job.stream("bronze").writeStream.foreachBatch(print), r"twice.*reader\.q"),
         "watermark": (lambda job: job.to(timed(job.stream("bronze")), "x"), "in several commits that overlap"),
+        "schema": (lambda job: copy("bronze", "x", schemaTrackingLocation=job.checkpoint("q"))(job), "schemaTracking"),
     }[kind]
     lake.deploy("reader", q=query).run()
     rejected(lake, source, reason, at_ms=then, downstream=True)
