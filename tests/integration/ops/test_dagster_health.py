@@ -47,10 +47,10 @@ def test_a_check_that_cannot_run_fails_and_the_others_still_report(
     success, found = run(deployed(world, kafka, monkeypatch), "check_health", instance)
     assert not success
     assert {(pipeline, check) for pipeline in ("b", "c") for check in CHECKS} == found.keys()
-    assert {(pipeline, "snapshot_age") for pipeline in ("b", "c")} == {
-        key for key, (passed, _) in found.items() if not passed
-    }
-    assert found["b", "snapshot_age"][1].startswith("the check could not run: ")
+    failed = {key: text for key, (passed, text) in found.items() if not passed}
+    # These need the missing topics.
+    assert {(pipeline, check) for pipeline in ("b", "c") for check in ("fresh", "lag", "snapshot_age")} == failed.keys()
+    assert all(text.startswith("the check could not run: ") for text in failed.values())
 
 
 def test_a_pipeline_that_cannot_be_verified_does_not_stop_verification_of_the_others(
