@@ -53,6 +53,9 @@ def test_an_idle_pipeline_gets_its_snapshot_and_recovers_from_it(kafka, unique, 
     settings = settings_for(
         tmp_path / "home", kafka, tasks=1, store_servers=1, recovery_time_s=0.05, spark_start="when-needed"
     )
+    if kind == "script":
+        # A store this small would stay in the driver, which downloads nothing early.
+        settings = settings.model_copy(update={"tasks_in_driver": False})
     states, gate = settings.states, tmp_path / "gate"
     bodies = [random.Random(number).randbytes(1_500).hex() for number in range(KEYS)]
     create_topic(kafka, unique, 1)
