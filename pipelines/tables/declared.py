@@ -48,9 +48,10 @@ class DeclaredTable:
         """Why no rewind can restore it; empty if one can."""
         return self.why_not_delta() or DeltaTable(self._session, self._spec).why_not_restorable()
 
-    def mark(self, identity: str) -> dict[str, Any]:
-        """What it holds now. `identity` is the id under which its function appends."""
-        fields = DeltaTable(self._session, self._spec).restorable().mark(identity, None)
+    def mark(self) -> dict[str, Any]:
+        """What it holds now."""
+        # Without a batch, the mark needs no writer's id.
+        fields = DeltaTable(self._session, self._spec).restorable().mark("", None)
         url = without_secrets(Folder(self._session, self._path()).url())
         return {"log": CommitLog.DELTA.value, "url": url, **fields}
 

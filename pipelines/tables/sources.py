@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from pipelines.checkpoint import gaps
-from pipelines.checkpoint.gaps import Gap
+from pipelines.checkpoint.gaps import Gap, Offset
 from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
@@ -29,7 +29,6 @@ from statestore.errors import InvalidInput
 # Stands for a source's last offset if no checkpoint has it: the query may have read all of the table.
 WHOLE_TABLE = {"reservoirVersion": sys.maxsize}
 _DESCRIPTION = re.compile(r"DeltaSource\[(.+)\]")
-_Offset = Mapping[str, Any]
 _VERSION, _TIMESTAMP = "startingversion", "startingtimestamp"
 _FILE_SYSTEM_OPTIONS = ("fs.", "dfs.")
 # The options that limit a batch, and the value for the first that lifts the limit.
@@ -51,16 +50,16 @@ class SourceTable:
             raise InvalidInput(reason, table=without_secrets(path)) from error
         self._flags = flags
 
-    def has(self, offset: _Offset) -> bool:
+    def has(self, offset: Offset) -> bool:
         """Whether the offset is of this table, and not of another, or of one that was here before."""
         return bool(self._id == offset["reservoirId"])
 
-    def why_unreadable(self, start: _Offset, end: _Offset) -> str:
+    def why_unreadable(self, start: Offset, end: Offset) -> str:
         """Why the query cannot read all between these two offsets again; empty if it can."""
         assert self._log is not None
         return delta.why_unreadable(self._log, self._flags, start, end)
 
-    def expiry_ms(self, offset: _Offset) -> int | None:
+    def expiry_ms(self, offset: Offset) -> int | None:
         """From when the table may delete the log that follows the offset; None if it never does."""
         assert self._log is not None
         return delta.log_expiry_ms(self._log, next_version(offset))
@@ -78,7 +77,7 @@ class TableStream:
         own = {name: value for name, value in self._options.items() if name.startswith(_FILE_SYSTEM_OPTIONS)}
         return DeltaLog(self._session, path=self.path, options=own)
 
-    def start(self, first_end: _Offset) -> _Offset | None:
+    def start(self, first_end: Offset) -> Offset | None:
         """Where the query began, given the end of its first batch; None if its options do not say."""
         given = self._options.get(_VERSION, "").strip()
         if given.isdecimal():
@@ -90,7 +89,7 @@ class TableStream:
             first_end["reservoirId"], next_version(first_end) - (not first_end["isStartingVersion"])
         )
 
-    def gaps_ahead(self, offset: _Offset) -> list[Gap]:
+    def gaps_ahead(self, offset: Offset) -> list[Gap]:
         """The undone versions that the query has not passed, oldest first. Before its first batch, `offset` is empty."""
         if offset:
             is_same = offset["reservoirId"] == self.table_id()
@@ -106,7 +105,7 @@ class TableStream:
         """The id by which offsets name the table."""
         return str(self._log.snapshot().metadata().id())
 
-    def read_until_ms(self, offset: _Offset) -> int:
+    def read_until_ms(self, offset: Offset) -> int:
         """When the newest version that the query has read was written; 0 if that is not known."""
         return (offset and delta.commit_time_ms(self._log.folder, gaps.last_read(offset))) or 0
 
@@ -127,7 +126,7 @@ def undone_after(session: SparkSession, path: str, marked: int) -> tuple[str, in
     return None if undone is None else (str(log.snapshot().metadata().id()), *undone)
 
 
-def next_version(offset: _Offset) -> int:
+def next_version(offset: Offset) -> int:
     """The first version that is not wholly read."""
     return int(offset["reservoirVersion"])
 

@@ -112,7 +112,7 @@ class FunctionTables:
         at_ms = now_ms()
         try:
             with active(self._session), unlisted(self._session):
-                tables = [self._located(each.mark("")) for each in self._tables]
+                tables = [self._located(each.mark()) for each in self._tables]
         except Exception as error:
             # A missing point must not stop the query.
             return Marks(at_ms, error=self._masked(cause_of(error)))
