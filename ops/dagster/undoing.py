@@ -22,7 +22,6 @@ from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import progress_log, tag_run
 from ops.machine.environment import settings_now
 from pipelines.metastore.registry import PipelineDefinition
-from pipelines.scripts.deployment.lineage import downstream_readers, records_of, restorable_outputs
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -151,6 +150,8 @@ def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object)
 
 
 def _downstream_of(work: "Work", row: PipelineDefinition) -> list[PipelineDefinition]:
+    from pipelines.scripts.deployment.lineage import downstream_readers, records_of, restorable_outputs
+
     rows = work.registry.pipelines()
     readers = downstream_readers(rows, (each for record in records_of(row) for each in restorable_outputs(record)))
     return [each for each in rows if any(reader.pipeline == each.name for reader in readers)]
