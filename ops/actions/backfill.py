@@ -79,9 +79,14 @@ class BackfillResult:
         return sum(self.counts.get(name, 0) for name in ("changed", "added", "removed"))
 
     @property
+    def compares_rows(self) -> bool:
+        """False if the rows were sent to a function, so that `corrected` does not count the repaired ones."""
+        return "sent" not in self.counts
+
+    @property
     def shown_counts(self) -> dict[str, int]:
         """The counts that the command's table and a Dagster run's log show, in their order."""
-        names = (*_SENT_COUNTS, *self.left_out) if "sent" in self.counts else SHOWN_COUNTS
+        names = SHOWN_COUNTS if self.compares_rows else (*_SENT_COUNTS, *self.left_out)
         return {name: self.counts.get(name, 0) for name in names}
 
     @property
@@ -117,7 +122,7 @@ class BackfillResult:
 
     def to_json(self) -> dict[str, Any]:
         plain = asdict(self)
-        return {**plain, **plain.pop("counts"), "corrected": self.corrected}
+        return {**plain, **plain.pop("counts"), "corrected": self.corrected if self.compares_rows else None}
 
 
 def plans_of(row: PipelineDefinition) -> dict[str, BackfillPlan]:

@@ -40,6 +40,20 @@ class LateBackfill:
         return asdict(self)
 
 
+@dataclass(frozen=True)
+class LateHour:
+    """A query's late `rows` of the hour that begins at `hour_ms`. `period` is the range whose backfill brings them in.
+
+    It is None if a backfill needs more than a range. `note` says why, or what else to know.
+    """
+
+    plan: BackfillPlan
+    hour_ms: int
+    rows: int
+    period: tuple[int, int] | None
+    note: str
+
+
 def event_times_of(letter: Letter) -> tuple[int, int]:
     """The first and last time, in ms, of a late row's window, or twice the row's own time."""
     # The reasons of earlier releases may lack the time. It is the record's, unless it comes from a column.
@@ -57,6 +71,23 @@ def late_backfills(row: PipelineDefinition, letters: Iterable[Letter]) -> list[L
         for name, plan in sorted(plans_of(row).items())
         if name in times and name in chains
     ]
+
+
+def late_hours(row: PipelineDefinition, letters: Iterable[Letter]) -> list[LateHour]:
+    """These late rows by deployed query and hour, newest hour first. Rows whose time no range can name are left out."""
+    times: dict[tuple[int, str], list[tuple[int, int]]] = {}
+    for letter in letters:
+        first, last = event_times_of(letter)
+        if 0 <= last < _TIME_MS_MAX:
+            times.setdefault((max(0, first) // HOUR_MS * HOUR_MS, letter["query"]), []).append((first, last))
+    plans, chains, hours = plans_of(row), deployed_chains(row), []
+    for (hour_ms, query), spans in sorted(times.items(), reverse=True):
+        if query in plans and query in chains:
+            plan, stages = plans[query], [each.stage for each in chains[query]]
+            ranges = _ranges(_with_windows(_sql_windows(stages[-1]), spans), plan.unit_ms)
+            period = (ranges[0][0], ranges[-1][1]) if plan.is_schedulable else None
+            hours.append(LateHour(plan, hour_ms, len(spans), period, _note(plan, stages)))
+    return hours
 
 
 def backfilled_letters(row: PipelineDefinition, applied: Sequence[RecomputeRow]) -> Callable[[Letter], bool]:
@@ -95,15 +126,8 @@ def _corrects(backfill: RecomputeRow, plan: BackfillPlan) -> bool:
 def _backfill(
     pipeline: str, plan: BackfillPlan, stages: Sequence[Stage], times: Sequence[tuple[int, int]]
 ) -> LateBackfill:
-    notes = [] if plan.is_in_place else [f"Backfill: {plan.describe()}."]
     if plan.method == NONE:
-        return LateBackfill(plan.name, len(times), (), notes[0])
-    stateful = [stage for stage in stages if not stage.stateless]
-    # A join of streams has a store for each side.
-    if len(stateful) > 1 or any(store.name.endswith("left") for stage in stateful for store in stage.stores):
-        notes.append(_WIDEN)
-    if plan.reads.retention_ms is not None:
-        notes.append(_RETENTION.format(hours=round(plan.reads.retention_ms / HOUR_MS, 2)))
+        return LateBackfill(plan.name, len(times), (), _note(plan, stages))
     command = ["rollforward", "backfill", pipeline, "--query", plan.name]
     options = ["--current-tables"] if plan.needs_current_tables else []
     options += [] if plan.is_schedulable else ["--into", "DESTINATION"]
@@ -111,7 +135,21 @@ def _backfill(
         shlex.join([*command, "--from", utc_text(start), "--to", utc_text(end), *options])
         for start, end in _ranges(_with_windows(_sql_windows(stages[-1]), times), plan.unit_ms)
     )
-    return LateBackfill(plan.name, len(times), commands, " ".join(notes))
+    return LateBackfill(plan.name, len(times), commands, _note(plan, stages))
+
+
+def _note(plan: BackfillPlan, stages: Sequence[Stage]) -> str:
+    """What can keep a backfill from bringing in the query's late rows; empty if nothing can."""
+    notes = [] if plan.is_in_place else [f"Backfill: {plan.describe()}."]
+    if plan.method == NONE:
+        return notes[0]
+    stateful = [stage for stage in stages if not stage.stateless]
+    # A join of streams has a store for each side.
+    if len(stateful) > 1 or any(store.name.endswith("left") for stage in stateful for store in stage.stores):
+        notes.append(_WIDEN)
+    if plan.reads.retention_ms is not None:
+        notes.append(_RETENTION.format(hours=round(plan.reads.retention_ms / HOUR_MS, 2)))
+    return " ".join(notes)
 
 
 def _sql_windows(last: Stage) -> list[Window]:

@@ -64,6 +64,11 @@ class Verification:
         return bool(self.verified) and not self.differing and all(one.expected for one in self.skipped)
 
     @property
+    def has_compared(self) -> bool:
+        """Whether any key was compared, or a store with the checksum of a batch that it has committed."""
+        return any(one.keys or (one.against == "digest" and one.batch >= 0) for one in self.verified)
+
+    @property
     def summary(self) -> str:
         """The verification's outcome in a sentence or two, for the user."""
         if not self.verified:

@@ -1,7 +1,8 @@
 """Results whose backfills need only a range, as partitioned assets: materializing partitions backfills them.
 
 A run takes a whole range of partitions and sends one request to the pipeline's driver. If the run is killed, the driver
-still finishes the request. The check `equals_stream` warns if the stream's result had to be corrected.
+still finishes the request. The check `equals_stream` passes if rows were compared, and none had to be corrected.
+A dry run reports only that check.
 """
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the config.
@@ -55,7 +56,7 @@ def backfill_assets(pipelines: Sequence[Deployed], starts: DataStarts | None = N
 def _assets(
     size: str, results: Mapping[dg.AssetKey, Result], outlined: Mapping[dg.AssetKey, Outlined]
 ) -> dg.AssetsDefinition:
-    description = "Passes if the backfill found nothing to correct."
+    description = "Passes if the backfill compared rows, and found nothing to correct."
 
     @dg.multi_asset(
         name=f"compute_{size}",
@@ -65,14 +66,19 @@ def _assets(
         can_subset=True,
         op_tags={"rollforward/managed": "true", "dagster/max_retries": "0"},
     )
-    def computed(context: dg.AssetExecutionContext, config: BackfillConfig) -> Iterable[dg.MaterializeResult[None]]:
+    def computed(
+        context: dg.AssetExecutionContext, config: BackfillConfig
+    ) -> Iterable[dg.MaterializeResult[None] | dg.AssetCheckResult]:
         window = context.partition_time_window
         period = int(window.start.timestamp() * 1000), int(window.end.timestamp() * 1000)
         for key in sorted(context.selected_asset_keys):
             with as_dagster_failure(), current(settings_now()) as registry:
                 done = run_backfill(context.log, registry, results[key].pipeline, results[key].query, period, config)
             check = dg.AssetCheckResult(asset_key=key, check_name=CHECK, **check_fields(done))
-            yield dg.MaterializeResult(asset_key=key, metadata=metadata_of(done), check_results=[check])
+            if done.dry_run:
+                yield check
+            else:
+                yield dg.MaterializeResult(asset_key=key, metadata=metadata_of(done), check_results=[check])
 
     return computed
 
@@ -98,11 +104,12 @@ def _spec(result: Result, live: Outlined) -> dg.AssetSpec:
         partitions_def=result.partitions,
         group_name=f"{result.pipeline}_backfills",
         kinds={"spark", "kafka"},
+        skippable=True,
         description=(
             f"Backfills of {markdown.text(plan.name)}. Materializing partitions recomputes them from "
             f"{', '.join(map(markdown.text, topics))} while the pipeline runs, and {effect}. "
             "A filled partition has been backfilled; the live result does not depend on that.\n\n"
-            "Write a range as `[2026-03-01...2026-03-07]`. Set `dry_run` under *Config* to "
+            f"Write a range as `{result.example_range}`. Set `dry_run` under *Config* to "
             + ("count the rows only." if plan.method == FUNCTION else "compare only.")
             + (" Set `current_tables` to join with today's rows of a table." if joins_tables else "")
         ),
@@ -171,17 +178,29 @@ def metadata_of(done: "BackfillResult") -> dict[str, Any]:
     The counts cover the whole backfill, not one partition.
     """
     period = {"from": done.period_from, "to (not included)": done.period_to, "dry run": done.dry_run}
-    return {**period, "batch": done.batch, **done.counts, "corrected": done.corrected}
+    return {**period, "batch": done.batch, **_counts(done)}
 
 
 def check_fields(done: "BackfillResult") -> dict[str, Any]:
-    """The result fields of the asset check `equals_stream`, which passes if the backfill corrected no result and no state.
+    """The result fields of the asset check `equals_stream`, which passes if the backfill found equal rows and no others.
 
-    A correction is the purpose of a backfill, so it is only a warning. So is a key that was left out.
+    A correction is the purpose of a backfill, so it is only a warning. So are rows that were not compared.
     """
-    counts = {**done.counts, "corrected": done.corrected}
-    passed = not (done.corrected or done.counts.get("state") or done.left_out)
-    about = (
-        {"description": done.warning or "Only open state was compared. The rows were sent."} if "sent" in counts else {}
-    )
-    return {"passed": passed, "severity": dg.AssetCheckSeverity.WARN, "metadata": counts, **about}
+    counts = done.counts
+    differs = done.corrected or counts.get("state")
+    if not done.compares_rows:
+        rows = "A dry run only counts the rows" if done.dry_run else "The rows were sent to the query's function"
+        doubt = f"{rows}, so how many differ is unknown. Only open state was compared."
+    else:
+        doubt = "" if differs or counts.get("equal") or counts.get("expired") else "The range has no rows to compare."
+    return {
+        "passed": not (differs or doubt or counts.get("expired")),
+        "severity": dg.AssetCheckSeverity.WARN,
+        "metadata": _counts(done),
+        "description": markdown.text(done.warning or doubt) or None,
+    }
+
+
+def _counts(done: "BackfillResult") -> dict[str, int]:
+    """Without `corrected` if that is unknown."""
+    return {**done.counts, "corrected": done.corrected} if done.compares_rows else done.counts

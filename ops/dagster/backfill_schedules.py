@@ -13,21 +13,18 @@ import structlog
 from pydantic import Field
 
 from ops.dagster import markdown
-from ops.dagster.backfill import CHECK, BackfillConfig, check_fields, metadata_of, run_backfill
-from ops.dagster.checks import keep_visible
+from ops.dagster.backfill import BackfillConfig
+from ops.dagster.backfill_job import backfill_and_report
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.maintenance import SCHEDULED_TAG
-from ops.dagster.partitions import results_of
 from ops.dagster.runs import UNFINISHED
 from ops.machine.environment import settings_now
-from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.embedded import stored_schedule
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.schedules import BackfillSchedule, schedule_of
 from pipelines.metastore.validate import DESIRED
-from pipelines.plan.backfills import BackfillPlan
 from statestore.errors import InvalidInput, RollforwardError
 
 log = structlog.get_logger()
@@ -78,7 +75,9 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
         failures = []
         for query in schedule.select(pipeline.backfills.values(), pipeline.name):
             try:
-                _backfill(context, registry, pipeline, query, schedule.period(query, at_ms), config)
+                # A driver that has just died is about to be recovered, and its successor takes the request.
+                period = schedule.period(query, at_ms)
+                backfill_and_report(context, registry, pipeline, query, period, config, await_driver=True)
             except PipelineStopped as error:
                 context.log.warning(f"{error}. Any remaining tables are skipped.")
                 break
@@ -87,30 +86,6 @@ def backfill_lookback(context: dg.OpExecutionContext, config: LookbackConfig) ->
                 failures.append(error)
         if failures:
             raise failures[0]
-
-
-def _backfill(
-    context: dg.OpExecutionContext,
-    registry: Registry,
-    pipeline: Deployed,
-    query: BackfillPlan,
-    period: tuple[int, int],
-    config: LookbackConfig,
-) -> None:
-    # A driver that has just died is about to be recovered, and its successor takes the request.
-    done = run_backfill(context.log, registry, pipeline.name, query, period, config, await_driver=True)
-    metadata = {**metadata_of(done), "run": dg.MetadataValue.dagster_run(context.run_id)}
-    for result in results_of(pipeline, DataStarts(registry.engine)):
-        if result.query.name != query.name:
-            continue
-        for partition in () if done.dry_run else result.covered(*period):
-            # Not an event of this run: the partition must stay filled when the run is deleted.
-            event = dg.AssetMaterialization(result.key, partition=partition, metadata=metadata)
-            context.instance.report_runless_asset_event(event)
-        keep_visible(
-            context.instance, dg.AssetCheckResult(asset_key=result.key, check_name=CHECK, **check_fields(done))
-        )
-        context.log_event(dg.AssetCheckEvaluation(result.key, CHECK, **check_fields(done)))  # type: ignore[arg-type]
 
 
 @dg.job(

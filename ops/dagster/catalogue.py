@@ -3,6 +3,7 @@
     source topics ─┬─► result ─► store ─► snapshots          `job` and `snapshots` can be materialized, and are defined
               job ─┘                                         in `job_assets.py` and `snapshots.py`
     source topics ───► dead letters
+    result ─► its function's targets ─► the results that stream from them
 
 The pipeline's driver writes these; sensors report what it wrote. Dagster's catalog shows the start of a description
 without rendering it, so descriptions are plain sentences.
@@ -18,7 +19,7 @@ import dagster as dg
 
 from ops.dagster import markdown
 from ops.dagster.deployed import Broken, Deployed
-from ops.dagster.keys import key_part, source_keys, target_key
+from ops.dagster.keys import key_part, source_keys
 from ops.dagster.outline import Column, Program, Result, Store, Target
 from pipelines.config import names
 from pipelines.plan.refs import overlaps
@@ -45,7 +46,7 @@ def pipeline_assets(pipelines: Sequence[Deployed], broken: Sequence[Broken] = ()
         for result in pipeline.outline.results:
             specs.append(_result(pipeline, result, _inputs(result, upstream), drawn))
             specs += [_store(pipeline, result, store) for store in result.stores]
-            specs += [_target(pipeline, result, target) for target in result.targets]
+            specs += [_target(pipeline, result, *each) for each in pipeline.outline.targets_of(result).items()]
         if pipeline.outline.has_stages:
             specs.append(_dead_letters(pipeline, {key for topic in _topics(pipeline) for key in upstream[topic]}))
     return specs + [_broken(pipeline) for pipeline in broken]
@@ -67,13 +68,17 @@ def _topics(pipeline: Deployed) -> set[str]:
 
 
 def _table_writers(pipelines: Sequence[Deployed]) -> dict[str, list[dg.AssetKey]]:
-    """The results that write each folder or table from which a query streams, by its URL."""
-    results = {each.outline.keys.tables[result.name]: result for each in pipelines for result in each.outline.results}
-    tables = {table for result in results.values() for table in result.tables}
-    return {
-        table: [key for key, each in results.items() if any(overlaps(table, output) for output in each.outputs)]
-        for table in tables
-    }
+    """The assets that stand for each folder or table from which a query streams, by its URL.
+
+    That is a declared table's own asset, and otherwise the result that writes it.
+    """
+    written: list[tuple[str, dg.AssetKey]] = []
+    for outline in (each.outline for each in pipelines):
+        for result in outline.results:
+            declared = {each.location: key for key, each in outline.targets_of(result).items()}
+            written += [(output, declared.get(output, outline.keys.tables[result.name])) for output in result.outputs]
+    tables = {table for each in pipelines for result in each.outline.results for table in result.tables}
+    return {table: [key for output, key in written if overlaps(table, output)] for table in tables}
 
 
 def _inputs(result: Result, upstream: Mapping[str, Sequence[dg.AssetKey]]) -> list[dg.AssetKey]:
@@ -83,7 +88,12 @@ def _inputs(result: Result, upstream: Mapping[str, Sequence[dg.AssetKey]]) -> li
 
 def _without_cycles(pipelines: Sequence[Deployed], upstream: Mapping[str, Sequence[dg.AssetKey]]) -> _Edges:
     """Each result's inputs, except those that close a cycle: INSERT INTO allows cycles and Dagster does not."""
-    edges: dict[dg.AssetKey, list[dg.AssetKey]] = {}
+    edges: dict[dg.AssetKey, list[dg.AssetKey]] = {
+        target: [each.outline.keys.tables[result.name]]
+        for each in pipelines
+        for result in each.outline.results
+        for target in each.outline.targets_of(result)
+    }
     for pipeline in pipelines:
         for result in pipeline.outline.results:
             key = pipeline.outline.keys.tables[result.name]
@@ -196,18 +206,23 @@ def _store(pipeline: Deployed, result: Result, store: Store) -> dg.AssetSpec:
     )
 
 
-def _target(pipeline: Deployed, result: Result, target: Target) -> dg.AssetSpec:
-    query = pipeline.outline.keys.tables[result.name]
+def _target(pipeline: Deployed, result: Result, key: dg.AssetKey, target: Target) -> dg.AssetSpec:
+    paragraphs = [
+        f"{markdown.text(target.name)}, which the foreachBatch function of {markdown.text(result.name)} writes."
+    ]
+    metadata: dict[str, Any] = {"target": target.name}
+    if target.location:
+        metadata["location"] = target.location
+    if target.guarantee:
+        paragraphs.append(f"The write is {markdown.text(target.guarantee)}: {markdown.text(target.reason)}.")
+        metadata |= {"guarantee": target.guarantee, "repeated writes": target.repeated}
     return dg.AssetSpec(
-        target_key(query, target.kind, target.name),
-        deps=[query],
-        description=(
-            f"{markdown.text(target.name)}, which the foreachBatch function of {markdown.text(result.name)} writes.\n\n"
-            f"The write is {markdown.text(target.guarantee)}: {markdown.text(target.reason)}."
-        ),
+        key,
+        deps=[pipeline.outline.keys.tables[result.name]],
+        description="\n\n".join(paragraphs),
         group_name=pipeline.name,
         kinds={format_named(target.kind).icon or key_part(target.kind)[:50]},
-        metadata={"target": target.name, "guarantee": target.guarantee, "repeated writes": target.repeated},
+        metadata=metadata,
     )
 
 

@@ -2,10 +2,12 @@
 
 The sensor reads each pipeline's dead-letter topic from the offset in the asset's latest materialization and adds to the counts
 there. Only the category of a reason is kept, because the rest may quote the record.
+It also lists the late rows (`late_rows.py`), again after each backfill and each start of a driver, which follows a rewind.
 """
 
 # No `from __future__ import annotations`: Dagster needs evaluated annotations to find the context.
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +33,8 @@ from ops.observability.verdict import Verdict, letters_cause, verdicts
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout
+from pipelines.metastore.recomputes import Recomputes
+from pipelines.metastore.registry import Registry
 from statestore.runtime.clock import Deadline
 
 if TYPE_CHECKING:
@@ -38,6 +42,7 @@ if TYPE_CHECKING:
 
 CHECK = "none_recent"
 COUNT, NEW, REASONS, NEXT_OFFSET = "dead letters", "new dead letters", "reasons", "counted up to offset"
+LISTED_AFTER = "late rows listed after"
 REASONS_MAX = 20
 OTHER = "other reasons"
 _REASON_CHARS_MAX = 120
@@ -110,15 +115,24 @@ def tick(settings: Settings, history: History, cursor: str | None) -> dg.SensorR
         return Reader(with_short_timeout(settings).kafka_config())
 
     def events_of(pipeline: Deployed) -> list[AssetEvent]:
-        return _events(reader(), pipeline, reported[pipeline.outline.keys.dead_letters].of(pipeline))
+        last = reported[pipeline.outline.keys.dead_letters].of(pipeline)
+        return _events(settings, registry, reader(), pipeline, last)
 
-    return sweep(cursor, pipelines, events_of)
+    with opened(settings) as registry:
+        return sweep(cursor, pipelines, events_of)
 
 
-def _events(reader: "Reader", pipeline: Deployed, last: Reported) -> list[AssetEvent]:
+def _events(
+    settings: Settings, registry: Registry, reader: "Reader", pipeline: Deployed, last: Reported
+) -> list[AssetEvent]:
     topic = names.dead_letter_topic(pipeline.name)
     end = reader.stable_end(topic, 0)
-    if end == last.values.get(NEXT_OFFSET):
+    if _has_late_rows(row["reason"] for row in last.rows(REASONS)):
+        # Listing them reads the topic again, so new dead letters may wait.
+        is_new = end != last.values[NEXT_OFFSET] and time.time() - last.at >= settings.observe_every_s
+        if not is_new and last.values.get(LISTED_AFTER) == _last_repair(registry, pipeline):
+            return []
+    elif end == last.values.get(NEXT_OFFSET):
         return []
     if end < last.values.get(NEXT_OFFSET, 0):
         # The topic was recreated.
@@ -136,6 +150,12 @@ def _events(reader: "Reader", pipeline: Deployed, last: Reported) -> list[AssetE
     counts = {COUNT: total, NEW: total - last.values.get(COUNT, 0)}
     by_count = sorted(reasons.values(), key=lambda row: (-row["count"], row["reason"]))
     details = {REASONS: table(by_count, _COLUMNS), NEXT_OFFSET: end, "dagster/row_count": total}
+    if _has_late_rows(reasons):
+        # Loading the definitions must not load Kafka's library.
+        from ops.dagster.late_rows import late_entries
+
+        details[LISTED_AFTER] = dg.MetadataValue.timestamp(_last_repair(registry, pipeline))
+        counts = {**late_entries(settings, registry, pipeline.name, end=end), **counts}
     key = pipeline.outline.keys.dead_letters
     # The asset graph shows an external asset's latest observation, and the asset's page its latest materialization.
     return [
@@ -144,12 +164,26 @@ def _events(reader: "Reader", pipeline: Deployed, last: Reported) -> list[AssetE
     ]
 
 
+def _has_late_rows(reasons: Iterable[str]) -> bool:
+    from pipelines.operators.dead_letters import LATE
+
+    return any(reason.startswith(LATE) for reason in reasons)
+
+
+def _last_repair(registry: Registry, pipeline: Deployed) -> float:
+    """When late rows may last have been brought in: the end of a backfill, or the start of a driver."""
+    applied = Recomputes(registry.engine).applied(pipeline.name, since=pipeline.deployed_at)
+    driver = registry.driver(pipeline.name)
+    ends = (each.finished_at or 0.0 for each in applied)
+    return max(pipeline.deployed_at, driver.started_at if driver else 0.0, *ends)
+
+
 def _count(reasons: dict[str, dict[str, Any]], record: "Record") -> None:
     from pipelines.reads.dead_letters import kind_of
 
     headers = {name: (value or b"").decode(errors="replace") for name, value in record.headers}
     reason = kind_of(headers.get("reason", ""))[:_REASON_CHARS_MAX]
-    if reason not in reasons and len(reasons) >= REASONS_MAX:
+    if reason not in reasons and len(reasons) >= REASONS_MAX and not _has_late_rows([reason]):
         reason = OTHER
     topic, partition, offset = (headers.get(f"source-{name}", "?") for name in ("topic", "partition", "offset"))
     reasons[reason] = {

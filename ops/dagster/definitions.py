@@ -16,6 +16,7 @@ from ops.dagster import old_runs, overview
 from ops.dagster.alerts import alerts
 from ops.dagster.archive import archive_assets
 from ops.dagster.backfill import backfill_assets
+from ops.dagster.backfill_job import backfill_pipeline
 from ops.dagster.backfill_partitions import backfill_partitions
 from ops.dagster.backfill_schedules import backfill_schedules, scheduled_backfill
 from ops.dagster.batches import observe_batches
@@ -55,6 +56,7 @@ ALL_JOBS = [
     rewind_pipeline,
     old_runs.delete_old_runs,
     scheduled_backfill,
+    backfill_pipeline,
 ]
 SENSORS = [
     reconcile,

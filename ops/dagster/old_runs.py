@@ -57,6 +57,7 @@ def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     keys = [overview.KEY, *(key for pipeline in pipelines for key in pipeline.outline.keys.all())]
     keys += [result.key for pipeline in pipelines for result in results_of(pipeline, None)]
     checks = [dg.AssetCheckKey(key, name) for key in keys for name in _CHECKS]
+    keys += [key for pipeline in pipelines for key in pipeline.outline.target_keys]
     events = old_history.thin_events(context.instance, keys, checks, now=datetime.now(UTC))
     context.log.info(f"Deleted {count} runs and {events} asset events")
     return count

@@ -11,7 +11,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
 
-from ops.dagster.keys import PipelineKeys, pipeline_keys
+from dagster import AssetKey
+
+from ops.dagster.keys import PipelineKeys, pipeline_keys, target_key
 
 
 @dataclass(frozen=True)
@@ -51,14 +53,18 @@ class Store:
 
 @dataclass(frozen=True)
 class Target:
-    """Where a `foreachBatch` function was seen to write, and what that write guarantees."""
+    """Where a `foreachBatch` function is declared or was seen to write, and what a write that was seen guarantees.
+
+    `location` is that of a declared table.
+    """
 
     kind: str
     name: str
-    guarantee: str
-    reason: str
+    guarantee: str = ""
+    reason: str = ""
     # How often a replay made the write again in doubt.
     repeated: int = 0
+    location: str = ""
 
 
 class RowCountKind(Enum):
@@ -77,7 +83,7 @@ class Result:
     where a script's query writes; its `topic` may then be empty. `stages` maps each stage to its number of tasks. It is
     None for a single stage named like the query, and empty for a query that runs on Spark's own engine. `tables` and
     `outputs` are the locations of the folders and tables that it streams from and writes. `has_spark_state` says that its
-    restore points hold state of Spark's.
+    restore points hold state of Spark's. `has_table` says that its sink may have a `TableSummary`.
     """
 
     name: str
@@ -98,6 +104,7 @@ class Result:
     tables: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
     has_spark_state: bool = False
+    has_table: bool = False
 
     @property
     def stage_tasks(self) -> Mapping[str, int]:
@@ -128,3 +135,12 @@ class Outline:
         """The Dagster asset keys of the pipeline."""
         stores = [store.name for result in self.results for store in result.stores]
         return pipeline_keys(self.name, [result.name for result in self.results], stores)
+
+    def targets_of(self, result: Result) -> dict[AssetKey, Target]:
+        """The targets of a result's function, by their asset keys."""
+        return {target_key(self.keys.tables[result.name], each.kind, each.name): each for each in result.targets}
+
+    @property
+    def target_keys(self) -> list[AssetKey]:
+        """The asset keys of all functions' targets."""
+        return [key for result in self.results for key in self.targets_of(result)]

@@ -49,6 +49,13 @@ class Result:
         """The asset's time partitions, from `first_ms` to the current hour or day, inclusive."""
         return _partitions(self.size, self.first_ms)
 
+    @property
+    def example_range(self) -> str:
+        """A range of existing partitions as Dagster's launch dialog takes it: the first three, or as many as there are."""
+        keys = list(self.covered(self.first_ms, self.first_ms + 3 * _UNIT_MS[self.size]))
+        first = _moment(self.first_ms).strftime(_FORMAT[self.size])
+        return f"[{first}...{keys[-1] if keys else first}]"
+
     def covered(self, from_ms: int, to_ms: int) -> Iterator[str]:
         """Keys of the existing partitions that lie entirely within a time range."""
         unit_ms = _UNIT_MS[self.size]

@@ -66,6 +66,7 @@ def _sink(stage: Stage, plan: SinkPlan, upstream: Result) -> Result:
         rows=RowCountKind.UNKNOWN,
         details={"runs on": "the driver", "state": "none", "sink": plan.target, "guarantee": f"exactly-once: {how}"},
         sink=plan.target,
+        has_table=True,
     )
 
 

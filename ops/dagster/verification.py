@@ -96,7 +96,7 @@ def _results(pipeline: Deployed, found: "Verification") -> Iterator[dg.AssetChec
     for result in (result for result in pipeline.outline.results if result.stage_tasks):
         key, mine = pipeline.outline.keys.tables[result.name], found.of_query(*result.stage_tasks)
         yield dg.AssetCheckResult(
-            passed=mine.passed,
+            passed=mine.passed and mine.has_compared,
             asset_key=key,
             check_name=VERIFICATION,
             severity=dg.AssetCheckSeverity.ERROR if mine.differing else dg.AssetCheckSeverity.WARN,

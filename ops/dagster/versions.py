@@ -1,7 +1,8 @@
 """Committed batches as materializations of results and stores, with the batch number as data version.
 
 A query's newest batch is reported at most once per `observe_every_s`. The last batch of a burst is always reported, so
-automation conditions downstream see every change, though not every batch.
+automation conditions downstream see every change, though not every batch. A new commit of a sink's table is reported in
+the same way, since a backfill or a rewind makes one without a batch.
 """
 
 from __future__ import annotations
@@ -18,9 +19,12 @@ from ops.dagster.deployed import Deployed
 from ops.dagster.lag import Batches
 from ops.dagster.outline import Result, RowCountKind
 from ops.dagster.reported import Reported, materialization
+from ops.dagster.table_summaries import ROW_COUNT, SCHEMA, is_unreported, summary_metadata, target_materializations
 from pipelines.metastore.registry import BatchRow, Registry
+from pipelines.metastore.table_summaries import read_summaries
+from pipelines.tables.summary import SINK
 
-ROW_COUNT, ACCURACY = "dagster/row_count", "row count is"
+ACCURACY = "row count is"
 _LOWER_BOUND, _UPPER_BOUND, _ESTIMATE = "a lower bound", "an upper bound", "an estimate"
 # A task counts this many keys when it opens. Beyond that, its count starts from RocksDB's estimate.
 _EXACT_KEYS_MAX = 100_000
@@ -34,23 +38,35 @@ def batch_materializations(
     *,
     reported_before: float,
 ) -> Iterator[dg.AssetMaterialization]:
-    """Yield materializations of the assets that have a newer batch and were last reported before `reported_before`."""
-    keys = pipeline.outline.keys
+    """Yield materializations of the assets that have changed.
+
+    Results and stores wait unless they were last reported before `reported_before`. Drivers limit the rate of targets.
+    """
+    keys, results = pipeline.outline.keys, pipeline.outline.results
+    has_tables = any(result.has_table or result.targets for result in results)
+    summaries = read_summaries(registry.engine, pipeline) if has_tables else {}
 
     def is_due(key: dg.AssetKey, batch: BatchRow) -> bool:
         last = reported[key].of(pipeline)
         return last.values.get(FINISHED) != batch.finished_at and last.at <= reported_before
 
-    for result in pipeline.outline.results:
-        batch = batches.get((pipeline.name, result.name))
+    for result in results:
+        tables, key = summaries.get(result.name, {}), keys.tables[result.name]
+        yield from target_materializations(pipeline, result, tables, reported)
+        batch, last = batches.get((pipeline.name, result.name)), reported[key].of(pipeline)
+        sink = tables.get(SINK) if result.has_table else None
+        shown = {SCHEMA: table_schema(result.columns), **(summary_metadata(sink) if sink else {})}
+        has_new_commit = is_unreported(sink, last) and last.at <= reported_before
         if batch is None:
+            # The database keeps only the newest batches of all pipelines.
+            if has_new_commit and "batch" in last.values:
+                yield materialization(pipeline, key, last.values["batch"], {"batch": last.values["batch"], **shown})
             continue
         identity = {"batch": batch.batch, FINISHED: dg.MetadataValue.timestamp(batch.finished_at)}
-        key = keys.tables[result.name]
-        if is_due(key, batch):
-            rows = _row_count(registry, pipeline, result, batch, reported[key].of(pipeline))
-            schema = {"dagster/column_schema": table_schema(result.columns)}
-            yield materialization(pipeline, key, batch.batch, {**identity, **rows, **result_metrics(batch), **schema})
+        if has_new_commit or is_due(key, batch):
+            # The rows that the query has written are not those of a table, which has a count of its own or none.
+            rows = {} if sink and sink.columns else _row_count(registry, pipeline, result, batch, last)
+            yield materialization(pipeline, key, batch.batch, {**identity, **rows, **result_metrics(batch), **shown})
         # A batch has only totals over its query's stores.
         sizes = store_metrics(batch) if len(result.stores) == 1 else {}
         for key in (keys.stores[store.name] for store in result.stores):

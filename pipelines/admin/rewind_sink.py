@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 
 from pipelines.admin.script_query import FoundQuery
 from pipelines.backfill.scripts.judgement import objection_to
 from pipelines.metastore.function_calls import Calls, Objection, objection_of_calls
+from pipelines.metastore.registry import Registry
+from pipelines.metastore.table_summaries import read_summaries, record_summaries
 from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lineage import location_of
+from pipelines.scripts.deployment.declared_tables import tables_of
+from pipelines.scripts.deployment.definition import Script
 from pipelines.tables.base import Mark, Restorable, Table
 from pipelines.tables.marks import marked_location, restorable_sink
 from pipelines.tables.open import open_marked
 from pipelines.tables.sources import undone_after
+from pipelines.tables.summary import SINK
+from pipelines.tables.written import function_tables, summaries_of
 
 
 def check_marked(found: FoundQuery, mark: Mark) -> tuple[str, str, list[str]] | None:
@@ -46,7 +53,9 @@ def undone_by(found: FoundQuery, mark: Mark) -> tuple[str, int, bool] | None:
 def restore_marked(found: FoundQuery, mark: Mark, rewind_id: str) -> str:
     """Restore the marked sink, and say how to read the removed rows."""
     with jvm.active(found.session):
-        return _marked_sink(found, mark).restore(mark, _owner(found), found.checkpoint, rewind_id)
+        restored = _marked_sink(found, mark).restore(mark, _owner(found), found.checkpoint, rewind_id)
+        _store_summaries(found, mark)
+        return restored
 
 
 def function_objection(found: FoundQuery, own: Calls, earlier: Sequence[Calls]) -> Objection | None:
@@ -55,6 +64,20 @@ def function_objection(found: FoundQuery, own: Calls, earlier: Sequence[Calls]) 
         # Its driver has read the source, and has recorded the outcome with its calls.
         return objection_of_calls(own, earlier, reads_id=True)
     return objection_to(found.planned.writer.function, found.frame, own, earlier)
+
+
+def _store_summaries(found: FoundQuery, mark: Mark) -> None:
+    """Store what the query's tables hold after a restore, because its driver may stay stopped."""
+    record, session = found.record, found.session
+    if record.declared.sink.is_batch_function:
+        script = Script.from_json(found.row.script or {})
+        seen = {write[1]: ref for write, ref in zip(record.writes, record.written, strict=True)}
+        tables = function_tables(session, tables_of(script.written_tables, record, script.queries), seen)
+    else:
+        tables = {SINK: _current_table(found, mark) or open_marked(session, mark)}
+    with closing(Registry(found.settings.metastore)) as registry:
+        before = read_summaries(registry.engine, found.row).get(record.name, {})
+        record_summaries(registry.engine, found.row, record.name, summaries_of(session, tables, before))
 
 
 def _current_table(found: FoundQuery, mark: Mark) -> Table | None:

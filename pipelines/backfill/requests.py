@@ -53,6 +53,7 @@ class BackfillRequests:
     `is_waiting` reports whether the heartbeat has seen a request, which saves a database query per batch. `since` is
     the pipeline's deployment time in epoch seconds; older requests were meant for an earlier pipeline of the same name.
     With `kafka`, a request records which dead letters precede it, so that its late rows count as backfilled.
+    `on_done` is called after each slice.
     """
 
     rows: Recomputes
@@ -61,6 +62,7 @@ class BackfillRequests:
     is_waiting: Callable[[], bool]
     since: float = 0.0
     kafka: KafkaConfig | None = None
+    on_done: Callable[[], None] = lambda: None
     _failures: Counter[str] = field(default_factory=Counter, init=False, compare=False)
 
     def next(self) -> RecomputeRow | None:
@@ -101,6 +103,7 @@ class BackfillRequests:
         counts = compared.to_json()
         self._asked(lambda: self.rows.slice_done(part.request, **bounds, batch=batch, counts=counts, warnings=warnings))
         reach("driver.slice-recorded")
+        self.on_done()
 
     def failed(self, request: str, error: str) -> None:
         """Mark the backfill request as failed in the database, with this error message."""

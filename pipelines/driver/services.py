@@ -9,6 +9,7 @@ from pipelines.config.settings import Settings
 from pipelines.delivery.sql.runner import SqlSinkRunner
 from pipelines.driver.cpu_budget import CpuBudget
 from pipelines.driver.servers.supervisor import StoreServers
+from pipelines.driver.table_watch import TableWatch
 from pipelines.engine.runners import Runner, runner_of
 from pipelines.metrics.traces import NO_TRACES, Traces
 from pipelines.plan.sink import SQL_SINK
@@ -27,7 +28,8 @@ class Services:
     pipelines. All stages share the connections of `admin`, if there is one.
 
     With `snapshots`, queries take restore points for the pipeline's `revision`. Each query that stops leaves a function in
-    `stop_points`, which publishes its last point once the final snapshots exist.
+    `stop_points`, which publishes its last point once the final snapshots exist. With `tables`, the summaries of
+    the queries' tables are stored.
     """
 
     settings: Settings
@@ -42,6 +44,7 @@ class Services:
     snapshots: Snapshots | None = None
     revision: int = 1
     stop_points: dict[str, Callable[[], None]] = field(default_factory=dict)
+    tables: TableWatch | None = None
 
     def input_settings(self, stage: Stage) -> Settings:
         """The settings with which the stage reads its input."""

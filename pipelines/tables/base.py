@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from pipelines.tables.batch import Delivery
     from pipelines.tables.owner import Owner
     from pipelines.tables.slices import Replaceable
+    from pipelines.tables.summary import TableSummary
     from pipelines.tables.writes.base import Call, FrameTarget, Write
 
 # What a sink held at a restore point, as JSON. Every mark has "log", "url" and the query's "identity".
@@ -111,6 +112,10 @@ class Table:
     def may_hold_rows(self) -> bool:
         """False only if it is known to be empty or gone."""
         return True
+
+    def summary(self, before: TableSummary | None) -> TableSummary | None:
+        """What its metadata says now; None if it has no log or no commit. The summary `before` may save work."""
+        return None
 
     # As the sink of a streaming query. `owner` is "pipeline/query".
 

@@ -16,9 +16,7 @@ from pipelines.tables.delta import source
 from pipelines.tables.delta.log import existing_log
 from pipelines.tables.delta.restore import DeltaRestore
 from pipelines.tables.delta.table import DeltaTable
-from pipelines.tables.formats import CommitLog
-
-_FORMAT = "delta"
+from pipelines.tables.formats import DECLARED_FORMAT, CommitLog
 
 
 class DeclaredTable:
@@ -29,8 +27,8 @@ class DeclaredTable:
         self.given = given
         # A name can have a slash only in backticks, as in delta.`/lake/orders`.
         is_path = "/" in given and not given.endswith("`")
-        self.ref = SinkRef(SinkKind.PATH if is_path else SinkKind.TABLE, _FORMAT, given)
-        self._spec = TableSpec(_FORMAT, {"path": given}) if is_path else TableSpec(_FORMAT, {}, given)
+        self.ref = SinkRef(SinkKind.PATH if is_path else SinkKind.TABLE, DECLARED_FORMAT, given)
+        self._spec = TableSpec(DECLARED_FORMAT, {"path": given}) if is_path else TableSpec(DECLARED_FORMAT, {}, given)
 
     def why_not_delta(self) -> str:
         """Why it is no Delta table, and cannot become one; empty if it is or can."""
@@ -38,7 +36,7 @@ class DeclaredTable:
             return "the script's Spark session has no Delta"
         if self._spec.table is not None and (about := describe_table(self._session, self._spec.table)):
             provider = about.get("Provider", "").lower()
-            return "" if provider == _FORMAT else f"its format is {provider or 'not Delta'}"
+            return "" if provider == DECLARED_FORMAT else f"its format is {provider or 'not Delta'}"
         if not (path := self._path()):
             return "its catalog does not say where it will be; create it first, or give its path"
         is_other = existing_log(self._session, path=path) is None and holds_files(self._session, self._spec)
@@ -65,4 +63,4 @@ class DeclaredTable:
         return log is not None and source.has_changed_rows(log, since_ms)
 
     def _path(self) -> str:
-        return written_location(self._session, _FORMAT, self._spec.option("path"), self._spec.table)
+        return written_location(self._session, DECLARED_FORMAT, self._spec.option("path"), self._spec.table)

@@ -1,10 +1,12 @@
 """Starts a script's queries with the driver's own launcher, in the test's process and on its JVM."""
 
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from unittest.mock import patch
 
 from confluent_kafka import Producer
 
+from pipelines.driver.table_watch import TableWatch
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job
@@ -45,6 +47,11 @@ class ScriptPipeline:
         """The topic from its beginning, with each value in the column `id`."""
         options = {"kafka.bootstrap.servers": self.settings.bootstrap_servers, "startingOffsets": "earliest"}
         return session.readStream.format("kafka").load(**options, subscribe=self.name).selectExpr("string(value) AS id")
+
+    def watch_tables(self):
+        """Make later drivers store the summaries of their tables."""
+        watch = TableWatch(self.registry.engine, self.registry.pipeline(self.name), 3600)
+        self._services = replace(self._services, tables=watch)
 
     @contextmanager
     def driver(self, on_batch=lambda _done: None):

@@ -89,7 +89,7 @@ SENSORS = {
         RemoteSensor(
             live.observe_pipelines,
             changes.tick,
-            ("overview", "job", "result", "store"),
+            ("overview", "job", "result", "store", "target"),
             (status.CHECK, dead_letters.CHECK),
         ),
         RemoteSensor(dead_letters.observe_dead_letters, dead_letters.tick, ("dead_letters",)),

@@ -58,12 +58,16 @@ _REPORT_WAIT_S = 10.0
 
 
 class ScriptBackfills:
-    """The backfills of one script's queries. The driver sets `is_requested`, which says whether a query has a request."""
+    """The backfills of one script's queries. The driver sets `is_requested`, which says whether a query has a request.
+
+    `on_done` gets the name of a query whose backfill has ended.
+    """
 
     def __init__(
         self, row: PipelineDefinition, script: Script, registry: Registry, settings: Settings, secrets: Secrets
     ) -> None:
         self.is_requested: Callable[[str], bool] = lambda _query: False
+        self.on_done: Callable[[str], None] = lambda _query: None
         self._calls: dict[str, LiveCalls] = {}
         # The session in which each query was made.
         self._sessions: dict[str, SparkSession] = {}
@@ -108,7 +112,8 @@ class ScriptBackfills:
         """The requests of a query."""
         rows, row = Recomputes(self._registry.engine), self._row
         return BackfillRequests(
-            rows, row.name, query, lambda: self.is_requested(query), row.deployed_at, self._settings.kafka_config()
+            *(rows, row.name, query, lambda: self.is_requested(query), row.deployed_at, self._settings.kafka_config()),
+            on_done=lambda: self.on_done(query),
         )
 
     def on_engine(

@@ -7,11 +7,13 @@ import re
 from contextlib import closing
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 
 from pipelines.delivery.sql.target import DELETED, Changes, Rejected, Target, schema_problems, stored_type
 from pipelines.plan.sink import SinkColumn
 from pipelines.tables.ledger import holds_batch
+from pipelines.tables.summary import TableSummary
 from statestore.config import ObjectsConfig
 from statestore.failpoints import reach
 from statestore.objects.open import open_objects
@@ -64,6 +66,22 @@ class DeltaTarget(Target):
         merge = merge.when_matched_delete("s.deleted").when_matched_update(given)
         merge.when_not_matched_insert(given, "NOT s.deleted").execute()
         return []
+
+    def summary(self) -> TableSummary:
+        table = DeltaTable(self._config.url, storage_options=_storage_options(self._config))
+        # The history is that of the log's end, which may be newer than the loaded version.
+        (commit,) = table.history(1)
+        if commit["version"] != table.version():
+            table.load_as_version(commit["version"])
+        counts = pa.chunked_array(table.get_add_actions(flatten=True)["num_records"])
+        is_exact = not counts.null_count and "deletionVectors" not in (table.protocol().reader_features or ())
+        return TableSummary(
+            commit=commit["version"],
+            at_ms=commit["timestamp"],
+            operation=commit.get("operation", ""),
+            columns=tuple((column.name, column.type.sql) for column in self.columns),
+            rows=pc.sum(counts, min_count=0).as_py() if is_exact else None,
+        )
 
     def close(self) -> None:
         self._table = None

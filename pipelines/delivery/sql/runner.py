@@ -20,6 +20,7 @@ from pipelines.engine.task_context import AttemptContext
 from pipelines.plan.sink import SinkPlan, columns_of, sink_plan
 from pipelines.plan.stage import Stage
 from pipelines.tables.ledger import WriteKey
+from pipelines.tables.summary import SINK, Summaries
 from statestore.errors import InvalidConfig, InvariantBroken
 from statestore.failpoints import reach
 
@@ -65,6 +66,13 @@ def prepare_sink(plan: SinkPlan, settings: Settings) -> None:
             cause = error_text(error, _secrets(settings.sinks[plan.sink]))
             hint = "check its address in the sinks setting, and the user's rights"
             raise InvalidConfig("the sink cannot be used", sink=target.name, cause=cause, hint=hint) from None
+
+
+def sink_summaries(plan: SinkPlan, settings: Settings, _before: Summaries) -> Summaries:
+    """The summary of the sink's table, if that has a log."""
+    with closing(target_of(plan, settings)) as target:
+        summary = target.summary()
+    return {} if summary is None else {SINK: summary}
 
 
 def _secrets(url: str) -> list[str]:

@@ -12,6 +12,7 @@ from pipelines.formats.arrow_types import arrow_type
 from pipelines.plan.sink import SinkColumn
 from pipelines.plan.types import SqlType
 from pipelines.tables.ledger import WriteKey
+from pipelines.tables.summary import TableSummary
 from statestore.errors import InvalidConfig
 
 # Columns of `Changes.rows` besides the sink's own, whose names are never in upper case.
@@ -80,6 +81,10 @@ class Target:
         Returns those rows. A replay returns the same ones.
         """
         raise NotImplementedError
+
+    def summary(self) -> TableSummary | None:
+        """What the table's log says now; None if it has none. It needs no `prepare`."""
+        return None
 
     def cancel(self) -> None:
         """Interrupt a `write` that is running in another thread, so that it fails soon. Not every sink can do this."""

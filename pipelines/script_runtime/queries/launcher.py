@@ -77,8 +77,11 @@ from pipelines.spark.session import SparkStart
 from pipelines.spark.task_log import hide_task_failures
 from pipelines.spark.tuning import with_state_partitions
 from pipelines.tables.checkpoints import require_no_skipping
+from pipelines.tables.formats import format_named
 from pipelines.tables.open import open_sink
+from pipelines.tables.summary import SINK, Summaries
 from pipelines.tables.writer import Writer
+from pipelines.tables.written import function_tables, summaries_of
 from statestore.errors import Unavailable, text_of
 from statestore.failpoints import reach
 from statestore.log.batch_log import QueryBuild
@@ -124,6 +127,8 @@ class Launcher:
             row.name, script, retired | stored, self._settings, secrets, expects_checkpoints=row.revision == 1
         )
         self.backfills = ScriptBackfills(row, script, registry, self._settings, secrets)
+        if services.tables is not None:
+            self.backfills.on_done = partial(services.tables.changed, is_urgent=True)
         self.writes = WriteReports(row.name, script, self._settings)
         self._runs = SparkRuns(queries, secrets, on_batch, ignores_intervals)
         self.reports_writes = True
@@ -178,6 +183,7 @@ class Launcher:
                 self._unconfirmed.remove(record.name)
                 self.writes.report_start(record.name)
         log.info("starting query", query=record.name, engine=record.engine, guarantee=record.guarantee)
+        self._follow_tables(frame.sparkSession, planned)
         query = self._on_spark(frame, planned, native) if planned.compiled is None else self._on_engine(frame, planned)
         self.backfills.find_start(frame, planned, lambda: query.isActive)
         if planned.compiled is None:
@@ -193,6 +199,26 @@ class Launcher:
         if self.reports_writes:
             self.writes.report_lineage(record)
         return record
+
+    def _follow_tables(self, session: SparkSession, planned: PlannedQuery) -> None:
+        """Have the summaries of the query's tables stored, if it may write any that have a log."""
+        record, writer = planned.record, planned.writer
+        may_have_log = is_callback(writer) or writer.table is not None or format_named(writer.format).log
+        if self._services.tables is None or not (may_have_log and self.reports_writes):
+            return
+        own, declared = job_session(session), tables_of(self._script.written_tables, record, self._script.queries)
+
+        def read(before: Summaries) -> Summaries:
+            if is_callback(writer):
+                return summaries_of(own, function_tables(own, declared, self.writes.written(record.name)), before)
+            with jvm.active(own):
+                return summaries_of(own, {SINK: open_sink(own, writer)}, before)
+
+        self._services.tables.follow(record.name, read)
+
+    def _finish_tables(self, query: str) -> None:
+        if self._services.tables is not None:
+            self._services.tables.finish(query)
 
     def _report_locations(self, frame: DataFrame, planned: PlannedQuery) -> None:
         refs = absolute_refs(frame.sparkSession, planned, self._row.name, self._settings).masked(self._secrets.masked)
@@ -313,6 +339,7 @@ class Launcher:
                 query_driver.close()
             except Exception as error:
                 log.warning("could not close the query", query=name, error=self._secrets.masked(text_of(error)))
+            self._finish_tables(name)
 
         mode = {"until_end": "availableNow" in writer.trigger, "once": "once" in writer.trigger}
         query.run(query_driver, close, self._secrets, **mode, triggered=not self._ignores_intervals)
@@ -393,6 +420,7 @@ class Launcher:
             if points is not None:
                 points.close()
             self.checkpoints.ended(session, name)
+            self._finish_tables(name)
 
         query.run(self._on_batch, close)
         if points is not None:

@@ -14,7 +14,7 @@ from pipelines.driver.reporter import ReportQueue
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.statement import Job, Statement, add_query
-from pipelines.plan.refs import QueryRefs
+from pipelines.plan.refs import QueryRefs, SinkRef
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from pipelines.tables.write_terms import AT_LEAST_ONCE
 
@@ -143,6 +143,10 @@ class WriteReports:
             self._refs[query, write[:2]] = seen["ref"]
             refs = [self._refs[query, key] for key in writes]
             self._put(query, writes=list(map(list, writes.values())), write_refs=refs)
+
+    def written(self, query: str) -> dict[str, SinkRef]:
+        """The known targets of the query's function, by their names in its `writes`."""
+        return {name: SinkRef.from_json(ref) for (of, (_, name)), ref in list(self._refs.items()) if of == query}
 
     def _report_plain_append(self, query: str, target: str) -> None:
         targets = self._plain_appends.setdefault(query, [])

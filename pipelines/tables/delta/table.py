@@ -15,9 +15,11 @@ from pipelines.tables.delta.arrow_commits import DeltaAppends
 from pipelines.tables.delta.log import CATALOG_MANAGED, CATALOG_MANAGED_HINT, DeltaLog, committed_version, existing_log
 from pipelines.tables.delta.replace import DeltaReplace
 from pipelines.tables.delta.restore import DeltaRestore
+from pipelines.tables.delta.summary import summarize
 from pipelines.tables.ledger import require_no_later_batch
 from pipelines.tables.owner import Owner
 from pipelines.tables.slices import Replaceable
+from pipelines.tables.summary import TableSummary
 from pipelines.tables.writer import Writer
 from pipelines.tables.writes.base import Call, FrameTarget, Write
 from statestore.errors import InvalidInput
@@ -41,6 +43,9 @@ class DeltaTable(Table):
         if not holds_files(self.session, self.spec):
             return False
         return (log := self._log()) is None or not log.rows().isEmpty()
+
+    def summary(self, before: TableSummary | None) -> TableSummary | None:
+        return None if (log := self._log()) is None else summarize(log, before)
 
     def last_batch(self, query_id: str) -> int:
         return committed_version(self._log(), query_id) if query_id else -1

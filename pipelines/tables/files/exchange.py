@@ -66,6 +66,11 @@ class SinkLog:
         found = open_log(self._session, self._folder).getLatestBatchId() if self._folder.exists(LOG) else None
         return int(found.get()) if found is not None and found.isDefined() else -1
 
+    def changed_ms(self) -> int:
+        """When the list of files last changed. An exchange may rewrite earlier batches and add none."""
+        found = (self._folder.size_and_time(f"{LOG}/{name}") for name in self._batches()[0])
+        return max((at_ms for _, at_ms in filter(None, found)), default=0)
+
     @contextmanager
     def _copies(self, batches: Iterable[str]) -> Iterator[dict[str, Path]]:
         """Local copies of those of these batches that exist, by their names."""

@@ -21,6 +21,7 @@ from pipelines.tables.files.restore import FileRestore
 from pipelines.tables.formats import format_named
 from pipelines.tables.owner import Owner
 from pipelines.tables.slices import Replaceable
+from pipelines.tables.summary import TableSummary
 from pipelines.tables.writer import Writer
 from pipelines.tables.writes.base import Call, FrameTarget, Write
 from statestore.errors import InvalidInput
@@ -36,6 +37,13 @@ class FileTable(Table):
 
     def may_hold_rows(self) -> bool:
         return holds_files(self.session, self.spec)
+
+    def summary(self, before: TableSummary | None) -> TableSummary | None:
+        if (last := self.last_batch("")) < 0:
+            return None
+        return TableSummary(
+            last, SinkLog(self.session, Folder(self.session, self.path, self.spec.options)).changed_ms()
+        )
 
     def tidy(self, retention_s: float) -> None:
         if self.path:

@@ -25,6 +25,7 @@ from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import JavaError
 from pipelines.spark.task_ids import randomize_task_ids
 from pipelines.spark_compat import ICEBERG_HINT
+from pipelines.tables.summary import TableSummary
 from statestore.errors import InvalidInput
 
 log = structlog.get_logger()
@@ -142,6 +143,24 @@ class IcebergLog:
             return None
         table.refresh()
         return table
+
+    def summary(self) -> TableSummary | None:
+        """The table at its current snapshot; None if it has none."""
+        if (table := self.load()) is None or (snapshot := table.currentSnapshot()) is None:
+            return None
+        totals, fields = (
+            dict(snapshot.summary() or {}),
+            self._iceberg.spark.SparkSchemaUtil.convert(table.schema()).fields(),
+        )
+        # The total includes the rows that delete files hide.
+        is_exact = "total-records" in totals and totals.get("total-delete-files") == "0"
+        return TableSummary(
+            commit=snapshot.snapshotId(),
+            at_ms=snapshot.timestampMillis(),
+            operation=snapshot.operation() or "",
+            columns=tuple((each.name(), each.dataType().catalogString()) for each in fields),
+            rows=int(totals["total-records"]) if is_exact else None,
+        )
 
     def history(self) -> History:
         """The table's history as of now."""

@@ -12,6 +12,7 @@ from pipelines.tables.batch import Delivery
 from pipelines.tables.iceberg.append import IcebergTarget
 from pipelines.tables.iceberg.log import IcebergLog, Mark
 from pipelines.tables.ledger import holds_batch
+from pipelines.tables.summary import TableSummary
 from pipelines.tables.writes.base import Call, FrameTarget, Write
 
 
@@ -21,6 +22,9 @@ class IcebergTable(Table):
     @cached_property
     def _log(self) -> IcebergLog:
         return IcebergLog(self.session, self.spec.table, self.spec.options)
+
+    def summary(self, before: TableSummary | None) -> TableSummary | None:
+        return self._log.summary()
 
     def before_stream(self) -> None:
         self._log.use_new_file_names()

@@ -198,7 +198,8 @@ def silent_driver(service, process):
     service.registry.driver_seen(service.name, **driver, state="stopped", error="")
 
 
-def test_a_backfill_sends_its_range_and_fills_each_partition(service, project, living_driver):
+@pytest.mark.parametrize("dry_run", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_backfill_sends_its_range_and_fills_each_partition(service, project, living_driver, dry_run):
     """The test answers the request in place of a driver. The release test has a real one."""
     own, name, registry = project(attributes=TRANSLATION), service.name, service.registry
     days = ("2026-03-01", "2026-03-03")
@@ -214,11 +215,11 @@ def test_a_backfill_sends_its_range_and_fills_each_partition(service, project, l
 
     with silent_driver(service, living_driver), ThreadPoolExecutor() as threads:
         asked = threads.submit(answer)
-        result = own.materialize("live/daily_by_day", days, rollforward_compute_by_day={"dry_run": True})
+        result = own.materialize("live/daily_by_day", days, rollforward_compute_by_day={"dry_run": dry_run})
     assert failure(result) is None
-    assert (FIRST_DAY_MS, FIRST_DAY_MS + 3 * 86_400_000, True) == asked.result()
+    assert (FIRST_DAY_MS, FIRST_DAY_MS + 3 * 86_400_000, dry_run) == asked.result()
     filled = own.instance.get_materialized_partitions(dg.AssetKey(["live", "daily_by_day"]))
-    assert {"2026-03-01", "2026-03-02", "2026-03-03"} == filled
+    assert (set() if dry_run else {"2026-03-01", "2026-03-02", "2026-03-03"}) == filled
     check = own.check("live/daily_by_day", "equals_stream")
     assert (False, 2) == (check.passed, check.metadata["corrected"].value)
     assert "Sent request" in own.log(result)

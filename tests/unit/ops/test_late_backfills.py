@@ -2,7 +2,7 @@
 
 import pytest
 
-from ops.actions.late_rows import late_backfills
+from ops.actions.late_rows import late_backfills, late_hours
 from ops.cli.late_rows import show_late_rows
 from ops.terminal.output import timestamp
 from pipelines.metastore.registry import PipelineDefinition
@@ -76,3 +76,12 @@ def test_the_list_says_that_a_query_on_spark_keeps_no_late_rows(capsys):
 def test_a_query_on_spark_reports_the_watermark_of_its_progress(times, watermark_ms):
     progress = {"batchId": 0, "sources": [], "sink": {}, "stateOperators": [], "durationMs": {}, **times}
     assert watermark_ms == _batch_done(QueryRecord("q", SPARK, "", "", "", "", ""), progress).watermark_ms
+
+
+def test_late_rows_are_grouped_by_hour_and_get_a_range_only_if_that_is_enough():
+    letters = [{"query": "q", "reason": late_reason("too late", at, at)} for at in (T0, T0 + 1, T0 + HOUR_MS, 2**62)]
+    by_day = late_hours(pipeline(method="range", unit_ms=24 * HOUR_MS), letters)
+    day = T0, T0 + 24 * HOUR_MS
+    assert [(T0 + HOUR_MS, 1, day), (T0, 2, day)] == [(each.hour_ms, each.rows, each.period) for each in by_day]
+    impossible = late_hours(pipeline(method="none", reason="it has timers"), letters)[0]
+    assert impossible.period is None and "it has timers" in impossible.note

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -92,6 +93,33 @@ def test_each_pipelines_partitions_begin_with_its_data_and_can_be_materialized(
     assert [("hourly", FIRST_MS, FIRST_MS + 2 * DAY_MS)] == answering
     assert {"2026-03-01", "2026-03-02"} == instance.get_materialized_partitions(DAYS)
     assert [] == Recomputes(world.registry.engine).unpublished()
+
+
+@pytest.mark.parametrize("counts", [{"sent": 2}, {"keys": 2, "added": 2}])
+def test_a_dry_run_on_a_wrong_table_passes_no_check_and_materializes_nothing(
+    world: World, instance: dg.DagsterInstance, monkeypatch: pytest.MonkeyPatch, counts: dict[str, int]
+) -> None:
+    def answer(_: Registry, rows: Recomputes, request: str, *__: object) -> RecomputeRow:
+        rows.slice_done(request, from_ms=FIRST_MS, to_ms=FIRST_MS + HOUR_MS, batch=None, counts=counts)
+        return present(rows.get(request))
+
+    monkeypatch.setattr(backfill, "_require_running", lambda *_: None)
+    monkeypatch.setattr(backfill, "_wait", answer)
+    deploy(world, "shop")
+    job = build_definitions(settings_now()).resolve_implicit_global_asset_job_def()
+    config = {"ops": {"compute_by_hour": {"config": {"dry_run": True}}}}
+    result = job.execute_in_process(config, instance, asset_selection=[HOURS], partition_key="2026-03-01-00:00")
+    (check,) = result.get_asset_check_evaluations()
+    assert not check.passed and "were sent" not in (check.description or "")
+    assert ([], set()) == (result.get_asset_materialization_events(), instance.get_materialized_partitions(HOURS))
+
+
+@pytest.mark.parametrize("key", [DAYS, HOURS])
+def test_the_suggested_range_consists_of_the_assets_partitions(world: World, key: dg.AssetKey) -> None:
+    deploy(world, "shop")
+    asset = build_definitions(settings_now()).resolve_asset_graph().get(key)
+    bounds = present(re.search(r"`\[(.+?)\.\.\.(.+?)\]`", asset.description or "")).groups()
+    assert 3 == len(present(asset.partitions_def).get_partition_keys_in_range(dg.PartitionKeyRange(*bounds)))
 
 
 @pytest.mark.parametrize("zone", [pytest.param(BERLIN, marks=pytest.mark.full), NEW_YORK])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ops.actions.backfill import BackfillResult
-from ops.dagster.backfill import check_fields
+from ops.dagster.backfill import check_fields, metadata_of
 from pipelines.backfill import merge
 from pipelines.backfill.scripts.declarations import with_declarations
 from pipelines.engine.memory import Message, _records
@@ -102,4 +102,20 @@ def test_keys_that_are_left_out_are_a_warning_also_in_dagster():
     done = BackfillResult("q", "", "", False, None, {"sent": 5, "ambiguous": 2, "null_keys": 1})
     assert "2 keys whose last row is ambiguous" in done.warning and "1 row with a null" in done.warning
     assert (False, done.warning) == (check_fields(done)["passed"], check_fields(done)["description"])
-    assert check_fields(BackfillResult("q", "", "", False, None, {"sent": 5}))["passed"]
+
+
+@pytest.mark.parametrize(
+    ("counts", "passed", "corrected"),
+    [
+        ({"keys": 3, "equal": 3}, True, 0),
+        ({"keys": 3, "equal": 2, "added": 1}, False, 1),
+        ({"keys": 3, "equal": 3, "state": 1}, False, 0),
+        ({"keys": 3, "equal": 2, "expired": 1}, False, 0),
+        ({"keys": 0, "equal": 0}, False, 0),
+        ({"sent": 5}, False, None),
+    ],
+)
+def test_equals_stream_passes_only_after_a_comparison_and_an_unknown_count_is_not_zero(counts, passed, corrected):
+    done = BackfillResult("q", "", "", False, None, counts)
+    assert (passed, corrected) == (check_fields(done)["passed"], check_fields(done)["metadata"].get("corrected"))
+    assert corrected == metadata_of(done).get("corrected") == done.to_json()["corrected"]

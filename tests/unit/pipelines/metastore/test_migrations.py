@@ -24,6 +24,7 @@ import pipelines.metastore.migrations
 import pipelines.metastore.positions
 import pipelines.metastore.recomputes
 import pipelines.metastore.registry
+import pipelines.metastore.table_summaries
 import pipelines.metastore.tables
 from ops.mailbox.group import read_group
 from pipelines.metastore.database import Base, open_database
@@ -66,6 +67,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "reported_failures",
             "operations",
             "warnings",
+            "table_summaries",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
