@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from airflow.sdk import BaseSensorOperator, conf
-from airflow.sdk.exceptions import AirflowFailException
+from airflow.sdk.exceptions import AirflowFailException, AirflowSensorTimeout, AirflowSkipException, AirflowTaskTimeout
 
 from rollforward.airflow import DEFAULT_CONNECTION
 from rollforward.airflow.hooks import RollforwardHook
@@ -59,11 +59,35 @@ class RollforwardWatermarkSensor(BaseSensorOperator):
         if not self.deferrable:
             super().execute(context)
             return
-        until = _interval_end(context).isoformat()
+        try:
+            until = _interval_end(context).isoformat()
+        except AirflowFailException as error:
+            if self.soft_fail or self.never_fail:
+                raise AirflowSkipException(str(error)) from error
+            raise
         trigger = RollforwardWatermarkTrigger(
             self.pipeline, self.query, until, self.rollforward_conn_id, self.poke_interval
         )
-        self.defer(trigger=trigger, method_name="execute_complete", timeout=timedelta(seconds=self.timeout))
+        self.defer(trigger=trigger, method_name="execute_complete", timeout=self._longest_wait())
+
+    def _longest_wait(self) -> timedelta:
+        """Airflow does not apply `execution_timeout` while a task is deferred."""
+        timeout = timedelta(seconds=self.timeout)
+        return min(timeout, self.execution_timeout or timeout)
+
+    def resume_execution(self, next_method: str, next_kwargs: dict[str, Any] | None, context: Context) -> Any:
+        """End as a sensor that pokes would. The base class applies `soft_fail` and `never_fail` to Airflow's errors."""
+        try:
+            return super().resume_execution(next_method, next_kwargs, context)
+        except AirflowSensorTimeout as error:
+            if self._longest_wait() == timedelta(seconds=self.timeout):
+                raise
+            # Unlike the sensor's own timeout, this one allows a retry.
+            raise AirflowTaskTimeout(f"the execution_timeout of {self.execution_timeout} has passed") from error
+        except RollforwardError as error:
+            if self.never_fail:
+                raise AirflowSkipException(str(error)) from error
+            raise
 
     def execute_complete(self, context: Context, event: dict[str, Any]) -> None:
         if event.get("status") in _REJECTIONS:

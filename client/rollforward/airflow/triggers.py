@@ -115,7 +115,8 @@ class RollforwardWatermarkTrigger(_Deferred):
 class RollforwardCommitTrigger(_Polling, BaseEventTrigger):
     """For an `AssetWatcher`: fires when the query has a new commit, at most once per `poke_interval` seconds.
 
-    Commits between two polls make one event. The last one is kept in the asset's state, so it outlives the triggerer.
+    Commits between two polls make one event. The last one is kept in each asset's state, so it outlives the triggerer.
+    Airflow merges triggers with equal arguments, and gives every event to all their assets.
     """
 
     fields = ("pipeline", "query", "rollforward_conn_id", "poke_interval")
@@ -133,7 +134,9 @@ class RollforwardCommitTrigger(_Polling, BaseEventTrigger):
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
         key = f"rollforward.{self.rollforward_conn_id}.{self.pipeline}.{self.query}"
-        fired = await self.asset_state_store.aget(key)
+        stores = self._state_stores()
+        # The stores of Airflow 3.3 have no asynchronous methods.
+        cursors = {await asyncio.to_thread(store.get, key) for store in stores}
         while True:
             try:
                 # This runs for months, during which the token may change.
@@ -143,7 +146,7 @@ class RollforwardCommitTrigger(_Polling, BaseEventTrigger):
                 self.log.error("Cannot read the commits of %s: %s", self.pipeline, error)
             else:
                 (found,) = report.queries
-                if found.commit not in (None, fired):
+                if found.commit is not None and cursors != {found.commit}:
                     watermark = found.watermark and found.watermark.isoformat()
                     yield TriggerEvent(
                         {
@@ -155,6 +158,14 @@ class RollforwardCommitTrigger(_Polling, BaseEventTrigger):
                     )
                     # Airflow stores the event a moment later. A crash before then must repeat it, and not lose it.
                     await asyncio.sleep(self.poke_interval)
-                    await self.asset_state_store.aset(key, fired := found.commit)
+                    for store in stores:
+                        await asyncio.to_thread(store.set, key, found.commit)
+                    cursors = {found.commit}
                     continue
             await asyncio.sleep(self.poke_interval)
+
+    def _state_stores(self) -> list[Any]:
+        """The state store of each asset that this trigger watches."""
+        # Airflow has no public list of them. Should this one go, its public methods still serve a single asset.
+        by_name = getattr(self.asset_state_store, "_by_name", None)
+        return list(by_name.values()) if by_name else [self.asset_state_store]

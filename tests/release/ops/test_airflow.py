@@ -14,7 +14,7 @@ from statestore.failpoints import arm, is_armed
 from tests.support.agent import AgentWorld
 from tests.support.manual import example
 from tests.support.needs import require_program
-from tests.support.ops.airflow import Airflow
+from tests.support.ops.airflow import VERSIONS, Airflow
 from tests.support.ops.sales import GUIDE, Sales
 from tests.support.pipeline import settings_for
 from tests.support.served import TOKEN
@@ -47,14 +47,40 @@ with DAG("no_range", schedule="0 0 29 2 *", default_args={"pipeline": "sales", "
     RollforwardBackfillOperator(task_id="backfill")
     RollforwardWatermarkSensor(task_id="sensor", query="no_such_query")
     RollforwardWatermarkSensor(task_id="deferred", query="no_such_query", deferrable=True)
+
+class GetsServerError(RollforwardWatermarkSensor):
+    def execute_complete(self, context, event):
+        super().execute_complete(context, {"error": "a server's error", "status": 500})
+
+deferred = {"pipeline": "sales", "query": "hourly", "deferrable": True, "retries": 1, "retry_delay": timedelta(0)}
+second = timedelta(seconds=1)
+with DAG("no_interval", default_args=deferred):
+    RollforwardWatermarkSensor(task_id="soft", soft_fail=True)
+    RollforwardWatermarkSensor(task_id="never", never_fail=True)
+with DAG("never_complete", default_args=deferred):
+    RollforwardWatermarkSensor(task_id="execution_timeout", execution_timeout=5 * second)
+    RollforwardWatermarkSensor(task_id="timeout", timeout=1, execution_timeout=3600 * second)
+    RollforwardWatermarkSensor(task_id="soft", execution_timeout=5 * second, soft_fail=True)
+    GetsServerError(task_id="never", query="no_such_query", never_fail=True)
 """
+# Its trigger equals that of the guide's asset, so Airflow merges the two.
+SECOND_ASSET = """
+from airflow.sdk import DAG, Asset, AssetWatcher
+from rollforward.airflow.triggers import RollforwardCommitTrigger
+
+commits = RollforwardCommitTrigger(pipeline="sales", query="hourly", poke_interval=10)
+with DAG("export", schedule=[Asset("sales_export", watchers=[AssetWatcher(name="export", trigger=commits)])]):
+    pass
+"""
+# Earlier releases have stored their cursors under this key.
+CURSOR = "rollforward.rollforward_default.sales.hourly"
 
 
-@pytest.fixture(scope="module")
-def world(kafka, tmp_path_factory):
+@pytest.fixture(scope="module", params=VERSIONS)
+def world(request, kafka, tmp_path_factory):
     folder = tmp_path_factory.mktemp("airflow")
     with (
-        closing(Airflow(folder)) as airflow,
+        closing(Airflow(folder, request.param)) as airflow,
         closing(AgentWorld(settings_for(folder / "home", kafka), folder)) as agent,
         closing(Sales(agent.settings, "sales", folder, agent.settings.service)) as sales,
     ):
@@ -65,8 +91,11 @@ def world(kafka, tmp_path_factory):
         for name in ("daily_sales", "refresh_dashboard"):
             (airflow.dags / f"{name}.py").write_text(example(GUIDE, "python", f"def {name}"))
         (airflow.dags / "others.py").write_text(OTHER_DAGS)
-        airflow.start()
-        airflow.await_("the DAGs", lambda: 5 == airflow.api("dags")["total_entries"])
+        (airflow.dags / "export.py").write_text(SECOND_ASSET)
+        airflow.start("api-server", "dag-processor", "scheduler")
+        airflow.await_("the DAGs", lambda: 8 == airflow.api("dags")["total_entries"])
+        # A trigger knows only the assets that it had at its start.
+        airflow.start("triggerer")
         yield SimpleNamespace(airflow=airflow, sales=sales, agent=agent, folder=folder)
 
 
@@ -107,14 +136,14 @@ def test_a_scheduled_backfill_adds_late_orders_although_the_api_is_killed(world)
     assert ["start", "backfill"] == [each.request["kind"] for each in sales.operations()]
 
 
-def test_each_commit_starts_one_run_also_across_a_restart_of_the_triggerer(world):
+def test_each_commit_reaches_each_asset_once_also_across_a_restart_of_the_triggerer(world):
     airflow, sales = world.airflow, world.sales
+    assets = {asset["name"]: asset["id"] for asset in airflow.api("assets")["assets"]}
+    cursors = {name: f"assets/{number}/state-store/{CURSOR}" for name, number in assets.items()}
 
-    def batches():
-        return [
-            event["extra"]["payload"]["batch"]
-            for event in airflow.api("assets/events?order_by=timestamp")["asset_events"]
-        ]
+    def batches(asset):
+        events = airflow.api(f"assets/events?order_by=timestamp&asset_id={assets[asset]}")["asset_events"]
+        return [event["extra"]["payload"]["batch"] for event in events]
 
     def await_refresh():
         def is_refreshed():
@@ -125,22 +154,35 @@ def test_each_commit_starts_one_run_also_across_a_restart_of_the_triggerer(world
         airflow.await_(f"a run for batch {batch}", is_refreshed)
         return batch
 
+    def await_cursors():
+        commit = sales.query().commit
+        airflow.await_("the cursors", lambda: all(commit in str(airflow.api(path)) for path in cursors.values()))
+
+    def restart_triggerer():
+        airflow.stop("triggerer")
+        log = airflow.home / "triggerer.out"
+        starts = log.read_text().count("starting")
+        airflow.start("triggerer")
+        airflow.await_("the trigger", lambda: log.read_text().count("starting") > starts)
+
     sales.order(datetime.now(UTC), 1)
     first = await_refresh()
-    (asset,) = airflow.api("assets")["assets"]
-    commit = sales.query().commit
-    airflow.await_("the cursor", lambda: commit in str(airflow.api(f"assets/{asset['id']}/state-store")))
-    before = batches()
-    airflow.stop("triggerer")
-    airflow.start("triggerer")
-    log = airflow.home / "triggerer.out"
-    starts = log.read_text().count("starting")
-    airflow.await_("the trigger", lambda: log.read_text().count("starting") > starts)
+    await_cursors()
+    before = {name: batches(name) for name in ("hourly_sales", "sales_export")}
+    restart_triggerer()
     # Long enough for a poll that would repeat the event.
     time.sleep(5)
     sales.order(datetime.now(UTC), 2)
     second = await_refresh()
-    assert first < second and [*before, second] == batches()
+    assert first < second
+    assert {name: [*earlier, second] for name, earlier in before.items()} == {name: batches(name) for name in assets}
+
+    # As after an upgrade, only one asset has a cursor. The other must get the latest commit.
+    await_cursors()
+    airflow.delete(cursors["sales_export"])
+    restart_triggerer()
+    await_cursors()
+    assert [*before["sales_export"], second, second] == batches("sales_export")
 
 
 def test_operators_stop_start_and_recover_a_pipeline(world):
@@ -177,6 +219,17 @@ def test_a_run_without_a_usable_range_fails_at_once_and_says_why(world):
     for text in ("has no data interval", "is empty, as with any plain cron", "not whole hours"):
         assert text in world.airflow.log("no_range", "backfill")
     assert "no such query" in world.airflow.log("no_range", "sensor")
+
+
+def test_the_deferred_sensor_honours_timeouts_soft_fail_and_never_fail(world):
+    airflow = world.airflow
+    future = {"data_interval_start": "2100-01-01T00:00:00Z", "data_interval_end": "2100-01-02T00:00:00Z"}
+    without_interval = trigger(airflow, "no_interval")
+    run = trigger(airflow, "never_complete", "2026-03-01T00:00:00Z", **future)
+    airflow.await_states(without_interval, soft="skipped", never="skipped")
+    airflow.await_states(run, execution_timeout="failed", timeout="failed", soft="skipped", never="skipped")
+    tries = {name: task["try_number"] for name, task in airflow.tasks(run).items()}
+    assert {"execution_timeout": 2, "timeout": 1, "soft": 1, "never": 1} == tries
 
 
 def test_the_page_shows_the_backfills_log(world):

@@ -21,22 +21,25 @@ _COMPONENTS = {
     "scheduler": ("--skip-serve-logs",),
     "triggerer": ("--skip-serve-logs",),
 }
+# What each environment requires beyond the client's extra.
+VERSIONS = {"lowest": ("apache-airflow==3.3.1",), "newest": ()}
 
 
-def install(folder):
+def install(folder, version):
     """The folder of programs of an environment with the working tree's client. Airflow stays in `build/environments`."""
-    environment = ROOT / "build" / "environments" / "airflow"
+    environment = ROOT / "build" / "environments" / f"airflow-{version}"
     python, source = environment / "bin" / "python", folder / "client"
     shutil.copytree(ROOT / "client", source, ignore=shutil.ignore_patterns(".*", "__pycache__", "build"))
     options = ("--quiet", "--compile-bytecode", "--reinstall-package", "rollforward-client")
     subprocess.run([UV, "venv", "--quiet", "--allow-existing", "--python", sys.executable, environment], check=True)
-    subprocess.run([UV, "pip", "install", "--python", python, *options, f"{source}[airflow]"], cwd=folder, check=True)
+    packages = (f"{source}[airflow]", *VERSIONS[version])
+    subprocess.run([UV, "pip", "install", "--python", python, *options, *packages], cwd=folder, check=True)
     return python.parent
 
 
 class Airflow:
-    def __init__(self, folder):
-        self.programs, self.home, port = install(folder), folder / "airflow", free_port()
+    def __init__(self, folder, version):
+        self.programs, self.home, port = install(folder, version), folder / "airflow", free_port()
         self.dags, self.url = self.home / "dags", f"http://127.0.0.1:{port}"
         self.dags.mkdir(parents=True)
         options = {
@@ -105,12 +108,17 @@ class Airflow:
         assert answer.ok or answer.status_code == 404, answer.text
         return answer.json() if answer.ok else None
 
+    def delete(self, path):
+        self._http.delete(f"{self.url}/api/v2/{path}", timeout=120).raise_for_status()
+
     def runs(self, dag):
         return (self.api(f"dags/{dag}/dagRuns?order_by=id") or {}).get("dag_runs", [])
 
+    def tasks(self, run):
+        return {task["task_id"]: task for task in self.api(f"{_path(run)}/taskInstances")["task_instances"]}
+
     def states(self, run):
-        tasks = self.api(f"{_path(run)}/taskInstances")["task_instances"]
-        return {task["task_id"]: task["state"] for task in tasks}
+        return {name: task["state"] for name, task in self.tasks(run).items()}
 
     def result(self, run, task):
         return self.api(f"{_path(run)}/taskInstances/{task}/xcomEntries/return_value")["value"]
