@@ -27,7 +27,7 @@ from ops.drivers.memory_kills import memory_cause
 from ops.drivers.restarts import Action, Restarts
 from ops.drivers.slow_disk import beat_for_blocked
 from ops.drivers.supervision import Observer, Situation, decide
-from ops.machine.environment import on_local_stack, settings_now
+from ops.machine.environment import on_local_stack, refreshed, settings_now
 from ops.mailbox.group import assign
 from pipelines.config.settings import Settings
 from pipelines.host.out_of_memory import KernelKills
@@ -36,7 +36,7 @@ from pipelines.metastore.agents import assigned_agents
 from pipelines.metastore.database import unavailable
 from pipelines.metastore.progress import hang_of
 from pipelines.metastore.registry import DEAD, RUNNING, DriverRow, PipelineDefinition, Registry
-from statestore.errors import RollforwardError, text_of
+from statestore.errors import InvalidConfig, RollforwardError, text_of
 from statestore.runtime import logs
 from statestore.runtime.clock import Deadline
 
@@ -156,6 +156,9 @@ class Watcher:
                 self._log_once("cannot supervise the pipeline", name, text_of(error))
 
     def _observe(self, rows: list[PipelineDefinition]) -> dict[str, tuple[PipelineDefinition, Situation]]:
+        # An invalid file must not end the supervision. It fails the launch, which reports it.
+        with suppress(InvalidConfig):
+            self._settings = refreshed(self._settings)
         situations = claims.observe(self._settings, self._registry, {row.name: row.deployed_at for row in rows})
         return {row.name: (row, situations[row.name]) for row in rows}
 
@@ -254,14 +257,13 @@ def watch(settings: Settings, registry: Registry, stop: threading.Event) -> None
 
     def carry_out(action: Action, name: str, number: int) -> None:
         try:
-            # The stack may have gained a Schema Registry since this process started.
-            current = on_local_stack(settings)
-            with claims.carrying_out(current, registry, number):
+            with claims.carrying_out(settings, registry, number):
                 if action is Action.STOP:
                     control.end_driver(registry, name, timeout_s=END_S)
                 else:
                     kill_leftovers(registry, name)
-                    control.launch(current, registry, name)
+                    # The stack may have gained a Schema Registry since this process started.
+                    control.launch(on_local_stack(refreshed(settings)), registry, name)
         except Exception as error:
             log.warning(f"could not {action} the driver", pipeline=name, error=text_of(error))
 

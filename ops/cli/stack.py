@@ -65,7 +65,13 @@ def up(
 
             tools.fetch(stack_of(settings).cache, on_progress)
         now = start_stack(
-            settings, on_progress, schema_registry=schema_registry, api=True, watcher=True, dagster=not no_dagster
+            settings,
+            on_progress,
+            schema_registry=schema_registry,
+            api=True,
+            watcher=True,
+            dagster=not no_dagster,
+            follows_file=True,
         )
     if json:
         answer(now.to_json())

@@ -34,11 +34,16 @@ def start_stack(
     api: bool = False,
     watcher: bool = False,
     dagster: bool = True,
+    follows_file: bool = False,
 ) -> StackStatus:
-    """Start the components that are not running. `settings` must not include the stack's own broker as a default."""
+    """Start the components that are not running. `settings` must not include the stack's own broker as a default.
+
+    With `follows_file`, which is only for settings as they were loaded, the processes see later changes of the file.
+    """
     from infra.api import API
     from infra.dagster import START_PAGE
     from infra.stack import DAGSTER, KAFKA, MONITORING, S3, SCHEMA_REGISTRY, WATCHER
+    from ops.machine.stack_settings import origin_variable
 
     components = [] if settings.bootstrap_servers else [KAFKA, S3]
     components += [DAGSTER] if dagster else []
@@ -50,6 +55,7 @@ def start_stack(
         components.append(MONITORING)
     if schema_registry or (stack.schema_registry.url and not settings.schema_registry_url):
         components.append(SCHEMA_REGISTRY)
+    origin = origin_variable(settings) if follows_file else {}
     return stack.up(
         components=components,
         monitored=monitored(settings),
@@ -57,7 +63,7 @@ def start_stack(
         watcher_command=WATCHER_COMMAND,
         dagster_module=DAGSTER_MODULE,
         dagster_yaml=dagster_yaml(),
-        env={**stack_environment(settings), START_PAGE: DAGSTER_START_PAGE},
+        env={**stack_environment(settings), **origin, START_PAGE: DAGSTER_START_PAGE},
         on_progress=on_progress,
     )
 
@@ -79,9 +85,7 @@ def dagster_yaml() -> Path:
 
 
 def stack_environment(settings: Settings) -> dict[str, str]:
-    """The settings as environment variables for Dagster's processes, which run in another directory and read no
-    settings file.
-    """
+    """The settings as environment variables for the stack's processes, which run in other directories."""
     from infra.process import MARK
     from ops.machine.environment import driver_environment
     from statestore.server.transport import CA
@@ -94,6 +98,6 @@ def stack_environment(settings: Settings) -> dict[str, str]:
         ours.pop("ROLLFORWARD_BOOTSTRAP_SERVERS")
     if CA in ours:
         ours[CA] = str(Path(ours[CA]).expanduser().absolute())
-    # They need no settings file, and would break if a named one were moved.
+    # They would break if a named settings file were moved.
     ours["ROLLFORWARD_CONFIG"] = os.devnull
     return ours

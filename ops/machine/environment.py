@@ -17,6 +17,7 @@ from infra.java import find_java
 from infra.s3 import BUCKET
 from infra.stack import Stack
 from ops.machine.registry import registry_of
+from ops.machine.stack_settings import followed, is_in_stack, without_inherited_settings
 from pipelines.config.settings import SCALED_DEFAULTS, Settings, load_settings
 from pipelines.formats import schemas
 from pipelines.host.child_environment import child_environment
@@ -44,7 +45,15 @@ def settings_now(**overrides: object) -> Settings:
 
     Starts no process and downloads nothing.
     """
-    return on_local_stack(load_settings(**overrides))
+    return on_local_stack(followed(load_settings(**overrides), overrides))
+
+
+def refreshed(settings: Settings) -> Settings:
+    """The settings with which a lasting process begins new work: under `up` the current ones, and otherwise its own.
+
+    Raises `InvalidConfig` if the settings file of `up` is invalid.
+    """
+    return settings_now() if is_in_stack() else settings
 
 
 def on_local_stack(settings: Settings) -> Settings:
@@ -169,7 +178,7 @@ def driver_environment(settings: Settings) -> dict[str, str]:
         for name, value in fields.items()
         if value is not None
     }
-    return interpreter_environment(**spelled)
+    return without_inherited_settings(interpreter_environment()) | spelled
 
 
 def interpreter_environment(**added: str) -> dict[str, str]:

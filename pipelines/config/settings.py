@@ -10,6 +10,7 @@ import math
 import os
 import re
 from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 
@@ -17,7 +18,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from pipelines.config import urls
-from pipelines.config.settings_file import CONFIG_VARIABLE, FILE, explain, read_config
+from pipelines.config.settings_file import CONFIG_VARIABLE, FILE, config_name, explain, read_config
 from statestore.config import KafkaConfig, ObjectsConfig, RocksConfig, SnapshotConfig, UncommittedConfig
 from statestore.errors import InvalidConfig
 
@@ -42,6 +43,8 @@ _KEY_LENGTH_MIN = 32
 _WAIT_S_MAX = 1e9
 # The least transaction.timeout.ms that librdkafka accepts.
 _TRANSACTION_MS_MIN = 1_000
+# What relative paths are resolved against. The default stands for the working directory.
+_directory = ContextVar("directory", default=Path())
 
 
 def check_owner(owner: str) -> str:
@@ -80,7 +83,7 @@ def _property_text(value: object) -> object:
 
 def _absolute(path: Path) -> Path:
     try:
-        return path.expanduser().absolute()
+        return (_directory.get() / path.expanduser()).absolute()
     except RuntimeError:
         raise ValueError("the home directory of the user after ~ is unknown") from None
 
@@ -572,7 +575,7 @@ class Settings(BaseSettings):
     @field_validator("metastore_url", mode="after")
     @classmethod
     def _absolute_database(cls, url: str) -> str:
-        return _RELATIVE_SQLITE.sub(lambda found: f"{found[0]}{Path.cwd()}/", url)
+        return _RELATIVE_SQLITE.sub(lambda found: f"{found[0]}{_absolute(Path())}/", url)
 
     @classmethod
     def settings_customise_sources(
@@ -583,7 +586,7 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        return init_settings, env_settings, InitSettingsSource(settings_cls, read_config())
+        return init_settings, env_settings, InitSettingsSource(settings_cls, read_config(config_name()))
 
     @property
     def states(self) -> Path:
@@ -682,6 +685,39 @@ def load_settings(**overrides: object) -> Settings:
     try:
         return Settings(**overrides)  # type: ignore[arg-type]
     except (ValueError, RecursionError) as error:
-        invalid = explain(error, Settings.model_fields)
+        invalid = explain(error, Settings.model_fields, config_name())
+    # Raised outside the handler: the original error holds the values.
+    raise invalid
+
+
+class _GivenSettings(Settings, defer_build=True):
+    """Takes nothing from this process's environment and file."""
+
+    @classmethod
+    def settings_customise_sources(
+        cls,
+        settings_cls: type[BaseSettings],
+        init_settings: PydanticBaseSettingsSource,
+        env_settings: PydanticBaseSettingsSource,
+        dotenv_settings: PydanticBaseSettingsSource,
+        file_secret_settings: PydanticBaseSettingsSource,
+    ) -> tuple[PydanticBaseSettingsSource, ...]:
+        return (init_settings,)
+
+
+def settings_from(file: str, overrides: dict[str, Any], directory: Path) -> Settings:
+    """The settings of a process in `directory`, whose variables hold `overrides`. Raises as `load_settings` does."""
+    values = read_config(file)
+    for name, value in overrides.items():
+        is_table = isinstance(value, dict) and isinstance(values.get(name), dict)
+        values[name] = values[name] | value if is_table else value
+    token = _directory.set(directory)
+    try:
+        given = _GivenSettings(**values)
+        return Settings.model_construct(given.model_fields_set, **dict(given))
+    except (ValueError, RecursionError) as error:
+        invalid = explain(error, Settings.model_fields, file)
+    finally:
+        _directory.reset(token)
     # Raised outside the handler: the original error holds the values.
     raise invalid

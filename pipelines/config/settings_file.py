@@ -24,9 +24,13 @@ _TOML_POSITION = re.compile(r"\(at (line \d+, column \d+|end of document)\)$")
 _PROBLEMS_SHOWN = 10
 
 
-def read_config() -> dict[str, Any]:
+def config_name() -> str:
+    """The path of this process's configuration file, which need not exist."""
+    return os.environ.get(CONFIG_VARIABLE, FILE)
+
+
+def read_config(name: str) -> dict[str, Any]:
     """The values in the configuration file; none if there is no file. Raises `InvalidConfig`."""
-    name = os.environ.get(CONFIG_VARIABLE, FILE)
     if not os.path.exists(name):
         return {}
     try:
@@ -47,7 +51,7 @@ def read_config() -> dict[str, Any]:
     raise invalid
 
 
-def explain(error: ValueError | RecursionError, names: Collection[str]) -> InvalidConfig:
+def explain(error: ValueError | RecursionError, names: Collection[str], file: str) -> InvalidConfig:
     """Convert pydantic's error about the settings into an `InvalidConfig` for users, which repeats none of their
     values.
     """
@@ -55,7 +59,7 @@ def explain(error: ValueError | RecursionError, names: Collection[str]) -> Inval
         problems = [_problem(details, names) for details in error.errors()]
         if len(problems) > _PROBLEMS_SHOWN:
             problems[_PROBLEMS_SHOWN:] = [f"and {len(problems) - _PROBLEMS_SHOWN} more"]
-        hint = f"correct {os.environ.get(CONFIG_VARIABLE) or FILE} or the ROLLFORWARD_ environment variables"
+        hint = f"correct {file or FILE} or the ROLLFORWARD_ environment variables"
         return InvalidConfig(f"invalid configuration: {'; '.join(problems)}", hint=hint)
     name = next((name for name in names if f'field "{name}"' in str(error)), None)
     if name is None:
