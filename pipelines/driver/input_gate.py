@@ -99,6 +99,11 @@ class InputGate:
             self._awaited = awaited
             self.wait.begin(awaited, self._topics)
 
+    @property
+    def final_ends(self) -> Offsets:
+        """Where a run to the end of the input ends, except in the topics that the group writes. Empty until it is known."""
+        return self._released if self.is_final else {}
+
     def ends(self, at: Offsets) -> dict[int, int]:
         """Fetch the last stable offset of each input partition that is a key of `at`, the current read positions.
 

@@ -282,6 +282,7 @@ class QueryDriver:
         while (begins or self.is_in_trigger) and not self.stopping.is_set():
             started = time.monotonic()
             ends = self._stable_ends()
+            self._note_ends(ends)
             self._report(self.lockstep.run_next(ends, due_ms=now_ms(), prefetch=True, unlimited=True), started)
             if begins := self.lockstep.was_cut_short(ends):
                 self._announce(ends, now_ms())
@@ -348,6 +349,7 @@ class QueryDriver:
         if fires:
             self._announce(ends, due_ms)
         limit = ReadLimit(ends) if self._member is None else self._member.read_limit(self._first, ends)
+        self._note_ends(ends if self._member is None else self._member.final_ends() or ends)
         runs = self._run_metered(loop, limit, due_ms) if fires or self.is_in_trigger else []
         self._report(runs, started)
         loop.has_run = bool(runs)
@@ -364,6 +366,11 @@ class QueryDriver:
         if tracker.left(ends) > 0:
             return _Outcome.INPUT_LEFT
         return _Outcome.TIMERS_LEFT if self.lockstep.is_due(due_ms) else _Outcome.CAUGHT_UP
+
+    def _note_ends(self, ends: dict[int, int]) -> None:
+        """Keep the ends by which "done" judges the next batch. All batches of a trigger are judged by the same."""
+        if not (self.is_in_trigger and self._first.seen_ends):
+            self._first.seen_ends = ends
 
     def _budget_pause_s(self, loop: _Loop, ends: dict[int, int]) -> float:
         if loop.budget is None or loop.is_backfilling or (self._member is not None and self._member.has_rounds):

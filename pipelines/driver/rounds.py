@@ -225,6 +225,11 @@ class GroupMember:
         """Whether the group's rounds decide when the query runs, and so also when it pauses for the CPU budget."""
         return self._share is not None or not self._rounds.is_single
 
+    def final_ends(self) -> dict[int, int]:
+        """The query's part of `InputGate.final_ends`."""
+        ends, base = self._rounds.gate.final_ends, slot_of(self.first_input, 0)
+        return {slot: ends[base + slot] for slot in self.at or {} if base + slot in ends}
+
     def note(self, first: StageDriver, ends: Mapping[int, int]) -> None:
         self.at = first.offset_tracker.ends
         self.waiting = first.offset_tracker.left(ends)

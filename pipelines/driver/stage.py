@@ -95,6 +95,8 @@ class StageDriver:
         self.build: QueryBuild | None = None
         # The offsets at which this driver's first batch began, by slot.
         self.began_at: dict[int, int] = {}
+        # The sources' ends that the query saw before its newest batch or trigger, by slot. Only its first stage has them.
+        self.seen_ends: Mapping[int, int] = {}
         # After a rewind, the source offsets at which the next triggers end. The trigger planner removes those it passes.
         self.undone_ends: list[dict[int, int]] = []
         self._began_behind = False
@@ -291,10 +293,19 @@ class StageDriver:
             tombstones.note_read(planned.ranges)
             # An earlier version of a script may be run to finish a batch.
             revision = max(self.services.revision, self.done.revision or 0)
-            done = Done(planned.batch, progress, self._internal_ends(), tombstones.caught_up_ms, revision)
+            ends, drained = self._internal_ends(), self._drained(planned)
+            done = Done(planned.batch, progress, ends, tombstones.caught_up_ms, revision, drained)
             self.batch_log.finish(planned, done)
         self.done, self._done_metrics = done, task_metrics
         return task_metrics
+
+    def _drained(self, planned: Planned) -> tuple[int, ...] | None:
+        if planned.recompute is not None:
+            # A backfill moves neither offsets nor times.
+            return self.done.drained
+        read = {r.slot: r.end for r in planned.ranges}
+        behind = inputs_in(slot for slot, end in self.seen_ends.items() if read.get(slot, 0) < end)
+        return tuple(sorted(inputs_in(self.seen_ends) - behind)) or None
 
     def _internal_ends(self) -> tuple[int, ...]:
         if not self.stage.output.internal:

@@ -1,7 +1,9 @@
 """Reads each query's last committed batch, and the event time up to which its sink has all rows.
 
 That time trails the watermark. A watermark takes effect only in the next batch, a join can hold rows beyond it, and a SQL
-sink copies the results later. For the engine, all of this comes from the batches topics, so it follows a rewind or a reset.
+sink copies the results later. A backlog holds it back too (`input_marks.py`).
+
+For the engine, all of this comes from the batches topics, so it follows a rewind or a reset.
 """
 
 from __future__ import annotations
@@ -18,12 +20,13 @@ from pipelines.plan.flow import SESSION, STREAM_STREAM, Group, Join, hold_ms
 from pipelines.plan.sink import SQL_SINK
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.stage import SCRIPT
-from pipelines.reads.input_marks import InputMarks, finished_offsets, logs_of
+from pipelines.reads.input_marks import InputMarks, Offsets, drained_topics, finished_offsets, input_ends, logs_of
 from pipelines.scripts.compiler.watermark_clock import WATERMARK, emitted_until_ms, tracks_event_time
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from statestore.kafka.reader import StableReader
 from statestore.log.batch_log import BatchesLog, Done
 
+_Chains = Mapping[str, Sequence[DeployedStage]]
 _NO_BATCH = "it has finished no batch"
 _NO_WATERMARK = "it has no watermark"
 _IN_TRIGGER = "it is in the middle of a trigger"
@@ -62,22 +65,64 @@ def engine_commits(
     row: PipelineDefinition, wanted: Collection[str], reader: StableReader, marks: InputMarks
 ) -> dict[str, Commit]:
     """The commits of at least the `wanted` queries on the engine, by name. Raises `Unavailable` if Kafka does not answer."""
-    chains = deployed_chains(row)
-    sinks = {name: writer for name, writer in sql_sinks(row).items() if name in wanted or writer in wanted}
-    chains = {name: chain for name, chain in chains.items() if name in {*wanted, *sinks, *sinks.values()}}
+    chains, writers = deployed_chains(row), sql_sinks(row)
+    sinks = {writer: name for name, writer in writers.items()}
     modes = {each["name"]: each.get("output_mode") for each in (row.script["queries"] if row.script else ())}
-    limited = {name: name for name, (first, *_) in chains.items() if name in modes and first.stage.max_records}
-    # Before the commits: one that ends a trigger then shows that the sink has these records too.
-    finished = {name: finished_offsets(chains[name], reader) for name in sinks | limited}
-    commits = {name: _of_stages(chain, reader, modes.get(name) == "complete") for name, chain in chains.items()}
-    for name, writer in (sinks | limited).items():
-        if (time_ms := commits[writer].complete_ms) is not None:
-            history = _history(chains[writer], reader)
-            time_ms = marks.confirmed_ms(chains[name][0], finished[name], time_ms, history, reader)
-            waits_for = "" if time_ms else f"{name} has yet to read its backlog"
-            commits[writer] = replace(commits[writer], complete_ms=time_ms, waits_for=waits_for)
-        commits[name] = replace(commits[writer], id=commits[name].id, batch=commits[name].batch)
+    commits = {}
+    for writer in {writers.get(name, name) for name in wanted if name in chains}:
+        last = sinks.get(writer, writer)
+        path = _with_upstream(last, chains)
+        # Before the commits: one that ends a trigger then shows that the sink has these records too.
+        finished = {name: finished_offsets(chain, reader) for name, chain in path.items()}
+        commit = _of_stages(chains[writer], reader, modes.get(writer) == "complete")
+        commits[writer] = commit = _confirmed(commit, chains[writer], path, finished, reader, marks)
+        if last != writer:
+            copied = _of_stages(chains[last], reader, is_complete_mode=False)
+            commits[last] = replace(commit, id=copied.id, batch=copied.batch)
     return commits
+
+
+def _with_upstream(last: str, chains: _Chains) -> _Chains:
+    """The query and those of its pipeline whose results reach it, writers before their readers."""
+    seen, found = set[str](), dict[str, Sequence[DeployedStage]]()
+
+    def visit(name: str) -> None:
+        seen.add(name)
+        topics = {each.topic for each in chains[name][0].stage.read_inputs.values()}
+        for other, chain in chains.items():
+            if other not in seen and chain[-1].stage.output.topic in topics:
+                visit(other)
+        found[name] = chains[name]
+
+    visit(last)
+    return found
+
+
+def _confirmed(
+    commit: Commit,
+    writer: Sequence[DeployedStage],
+    path: _Chains,
+    finished: Mapping[str, Offsets],
+    reader: StableReader,
+    marks: InputMarks,
+) -> Commit:
+    """The `writer`'s commit with the latest time that each query of the `path` has confirmed, one after the other."""
+    if (time_ms := commit.complete_ms) is None:
+        return commit
+    history = _history(writer, reader)
+    results = set[str]()
+    for name, chain in path.items():
+        # An earlier query may have written more since this one planned its batch.
+        ends = input_ends(chain[0], reader, without=drained_topics(chain, reader) - results)
+        key = (writer[0].batches_topic_id, chain[0].batches_topic_id)
+        confirmed_ms = marks.confirmed_ms(
+            key, time_ms, ends, finished[name], (history, _history(chain, reader)), reader
+        )
+        if confirmed_ms is None:
+            return commit.incomplete(f"{name} has yet to read its backlog")
+        time_ms = confirmed_ms
+        results.add(chain[-1].stage.output.topic)
+    return replace(commit, complete_ms=time_ms)
 
 
 def _history(chain: Sequence[DeployedStage], reader: StableReader) -> tuple[int, int]:

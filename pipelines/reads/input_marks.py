@@ -1,14 +1,17 @@
 """Confirms an event time once a query has read all that its topics held when the time was first seen.
 
-A SQL sink needs that, because a result record does not say which batch wrote it. So does a script with a rate limit, one of
-whose partitions can be behind the watermark. A busy query is never caught up, but it passes the ends that were noted earlier.
+One record with a wrong time, or one partition that is ahead, takes a watermark past a backlog. A batch that has read to the
+ends that its driver saw needs no more proof. For any other, the ends are noted here: a busy query is never caught up, but it
+passes the ends that were noted earlier. That also serves for the results of another query, as a SQL sink reads them, because a
+result record does not say which batch wrote it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
+from pipelines.engine.clock import is_unfinished
 from pipelines.metastore.deploy import DeployedStage
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader, StableReader
@@ -27,17 +30,32 @@ def finished_offsets(chain: Sequence[DeployedStage], reader: StableReader) -> Of
     """The input offsets after the last batch that all of the query's stages have finished."""
     logs = logs_of(chain, reader)
     planned, found = logs[0].planned(), dict[str, dict[int, int]]()
-    if planned is not None:
-        is_done = planned.batch <= logs[-1].done()
-        for each in (each for each in planned.ranges if each.input in chain[0].stage.read_inputs):
-            offsets, offset = found.setdefault(each.topic, {}), each.end if is_done else each.start
-            offsets[each.partition] = min(offset, offsets.get(each.partition, offset))
+    if planned is None:
+        inputs = chain[0].stage.read_inputs.values()
+        return {each.topic: {int(partition): at for partition, at in each.start.items()} for each in inputs}
+    is_done = planned.batch <= logs[-1].done()
+    for each in (each for each in planned.ranges if each.input in chain[0].stage.read_inputs):
+        offsets, offset = found.setdefault(each.topic, {}), each.end if is_done else each.start
+        offsets[each.partition] = min(offset, offsets.get(each.partition, offset))
     return found
 
 
-def input_ends(first: DeployedStage, reader: StableReader) -> Offsets:
+def drained_topics(chain: Sequence[DeployedStage], reader: StableReader) -> set[str]:
+    """The topics that the query's last finished batch has read to the ends that its driver saw. See `Done.drained`."""
+    logs = logs_of(chain, reader)
+    batch = logs[-1].done()
+    dones = [done for log in logs if batch >= 0 and (done := log.done_record(batch)) is not None]
+    if len(dones) < len(logs) or any(is_unfinished(done.progress) for done in dones):
+        return set()
+    inputs, drained = chain[0].stage.read_inputs, dones[0].drained or ()
+    behind = {each.topic for number, each in inputs.items() if number not in drained}
+    return {each.topic for each in inputs.values()} - behind
+
+
+def input_ends(first: DeployedStage, reader: StableReader, *, without: Collection[str] = ()) -> Offsets:
     """The ends of the stage's topics. Unlike the stable ends, they include records whose commit markers are on their way."""
-    topics = Admin(reader.config, share_with=reader).describe([each.topic for each in first.stage.read_inputs.values()])
+    names = [each.topic for each in first.stage.read_inputs.values() if each.topic not in without]
+    topics = Admin(reader.config, share_with=reader).describe(names) if names else {}
     bounds = Reader(reader.config, reader).begins_and_ends
     return {
         name: {n: end for n, (_, end) in bounds(name, range(topic.partitions)).items()}
@@ -65,20 +83,20 @@ class _Mark:
 
 
 class InputMarks:
-    """Keeps at most two marks per query, in memory: one that it has passed, and the next. Losing them only delays an answer."""
+    """Keeps at most two marks per key, in memory: one that is passed, and the next. Losing them only delays an answer."""
 
     def __init__(self) -> None:
-        self._marks: dict[str, list[_Mark]] = {}
+        self._marks: dict[Hashable, list[_Mark]] = {}
 
     def confirmed_ms(
-        self, first: DeployedStage, finished: Offsets, time_ms: int, history: Hashable, reader: StableReader
+        self, key: Hashable, time_ms: int, ends: Offsets, finished: Offsets, history: Hashable, reader: StableReader
     ) -> int | None:
-        """Note `time_ms` for the query that begins with `first`, and return the latest time that is confirmed, if any.
+        """Note that `time_ms` needs the records before `ends`, and return the latest time that is confirmed, if any.
 
         `history` changes whenever earlier results may have changed, which makes the earlier marks void.
         """
-        marks = [mark for mark in self._marks.get(first.batches_topic_id, ()) if mark.history == history]
-        marks.append(_Mark(time_ms, input_ends(first, reader), history))
+        marks = [mark for mark in self._marks.get(key, ()) if mark.history == history]
+        marks.append(_Mark(time_ms, ends, history))
         passed = next((at for at in reversed(range(len(marks))) if has_passed(finished, marks[at].ends, reader)), None)
-        self._marks[first.batches_topic_id] = marks[:1] if passed is None else marks[passed : passed + 2]
+        self._marks[key] = marks[:1] if passed is None else marks[passed : passed + 2]
         return None if passed is None else min(time_ms, marks[passed].time_ms)

@@ -321,6 +321,8 @@ class Done:
     ends: the end offsets of the stage's internal topic, by partition; empty if it has none.
     caught_up_ms: the stage has read all that its source tables held at this time; None if it reads none.
     revision: the pipeline's revision whose driver finished the batch; None after a command, or an earlier release.
+    drained: the inputs that the batch has read up to the ends that the driver saw when it planned the batch, or
+        began its trigger or its run to the end. None if there is none, or if that is not known.
     """
 
     batch: int = -1
@@ -328,6 +330,7 @@ class Done:
     ends: tuple[int, ...] = ()
     caught_up_ms: int | None = None
     revision: int | None = None
+    drained: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -498,6 +501,7 @@ def _done(record: Record, topic: str) -> Done:
         tuple(fields.get("ends", ())),
         fields.get("caught_up_ms"),
         fields.get("revision"),
+        tuple(fields.get("drained", ())) or None,
     )
 
 
