@@ -219,6 +219,8 @@ PIPELINE_REWIND_POINTS = (
     "rewind.query-restored",
     "rewind.ended",
 )
+# When a pipeline is marked as stopped for the preview of its rewind.
+PREVIEW_POINTS = ("rewind.held-for-preview",)
 # With declared tables: in a driver after a call of the function, and in a rewind after each table.
 FUNCTION_TABLE_POINTS = ("function.before-marks", "rewind.table-restored")
 # For a query that streams from a restored table: in the rewind, and in the order of its next start.
@@ -372,6 +374,7 @@ ALL_POINTS = (
     *LOST_CHECKPOINT_POINTS,
     *SPARK_REWIND_POINTS,
     *PIPELINE_REWIND_POINTS,
+    *PREVIEW_POINTS,
     *FUNCTION_TABLE_POINTS,
     *READER_POINTS,
     *GAP_POINTS,

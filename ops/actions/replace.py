@@ -12,6 +12,8 @@ from __future__ import annotations
 from ops.drivers import control
 from ops.machine.environment import Progress
 from pipelines.config.settings import Settings
+from pipelines.host.error_record import ErrorRecord
+from pipelines.host.next_steps import may_be_code
 from pipelines.metastore.embedded import metastore, require_current
 from pipelines.metastore.generations import unused_topics
 from pipelines.metastore.pipeline_body import PipelineBody, empty_body
@@ -20,9 +22,10 @@ from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.metastore.replacement import sql_changes
 from pipelines.metastore.revisions import with_revert_step
 from pipelines.metastore.source_schemas import completed
+from pipelines.metastore.stored_failure import own_error, stored_failure
 from pipelines.metastore.validate import find_body
 from pipelines.plan.replacement import QueryChange
-from statestore.errors import InvalidInput, Unavailable
+from statestore.errors import InvalidInput, Unavailable, fault_of
 from statestore.failpoints import reach
 
 
@@ -55,11 +58,13 @@ def switch_driver(
     registry: Registry,
     before: PipelineDefinition,
     on_progress: Progress = lambda _step, _detail: None,
+    *,
+    timeout_s: float | None = None,
 ) -> int | None:
     """After a pipeline's code was replaced, stop the old driver, and start a new one if it is marked as running.
 
     `before` is the definition before the replacement. Returns the driver's pid, if one now runs here or under the
-    agent.
+    agent. `timeout_s` limits the wait for the new driver.
     """
     name, driver = before.name, registry.driver(before.name)
     if driver is not None and control.is_on_other_machine(settings, driver):
@@ -77,12 +82,21 @@ def switch_driver(
     if row.desired != RUNNING:
         return None
     try:
-        return control.launch(settings, registry, name, on_progress=on_progress)
+        return control.launch(settings, registry, name, timeout_s=timeout_s or control.START_S, on_progress=on_progress)
     except Unavailable as error:
-        if row.revisions[-1].number <= before.revision:
+        if row.revisions[-1].number <= before.revision or not _may_be_code(registry, row, error):
             raise
         hint = with_revert_step(error.hint, name, row.revisions)
         raise Unavailable(error.message, **error.fields, hint=hint) from None
+
+
+def _may_be_code(registry: Registry, row: PipelineDefinition, error: Unavailable) -> bool:
+    """Whether the new revision can be why its driver has not started."""
+    driver = registry.driver(row.name)
+    cause = None
+    if driver is not None and driver.revision == row.revision:
+        cause = own_error(driver, stored_failure(driver, row.deployed_at))
+    return may_be_code(cause or ErrorRecord(type(error).__name__, str(error)), fault_of(error), has_repeated=False)
 
 
 def _delete_discarded(settings: Settings, registry: Registry, pipeline: str) -> None:

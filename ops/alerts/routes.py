@@ -61,6 +61,7 @@ ROUTES = (
     _named("RollforwardSnapshotOld", SNAPSHOT),
     _named("RollforwardStateDiskFull", COLLECT),
     # These need an operator: a run cannot fix bad records or a lack of resources.
+    _named("RollforwardPipelineFailing", NONE),
     _named("RollforwardLagHigh", NONE),
     _named("RollforwardRecoverySlow", NONE),
     _named("RollforwardRecomputeSlow", NONE),

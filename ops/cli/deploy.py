@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ops.cli import deploy_changes, deploy_script, launch_line, schedule
+from ops.cli import deploy_changes, deploy_script, deploy_wait, launch_line, schedule
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, say, table
+from ops.terminal.output import say, table
 
 if TYPE_CHECKING:
     from ops.undo.outlook import Outlook
@@ -80,6 +80,8 @@ def deploy(
     dry_run: deploy_changes.DryRun = False,
     writes: deploy_script.Writes = None,
     reads: deploy_script.Reads = None,
+    wait: deploy_wait.Wait = False,
+    wait_timeout: deploy_wait.Timeout = deploy_wait.TIMEOUT_S,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.actions.backfill import plans_of
@@ -100,6 +102,9 @@ def deploy(
 
     if start_fresh and not (replace or dry_run):
         raise typer.BadParameter("--start-fresh needs --replace")
+    if wait and dry_run:
+        raise typer.BadParameter("--wait cannot be combined with --dry-run")
+    switch = deploy_wait.Switch(wait_timeout if wait else None)
     backfill = schedule.from_options(
         cron,
         lookback,
@@ -120,7 +125,7 @@ def deploy(
             start_fresh=tuple(start_fresh or ()),
         )
         request = with_tables(with_declarations(request, idempotent, backfill_into), writes, reads)
-        deploy_script.deploy(request, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
+        deploy_script.deploy(request, switch, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
     if any((arguments, launch_line.submit_words(ctx), env, start_from, deterministic, time_columns)):
@@ -144,8 +149,7 @@ def deploy(
         row, changed = deploy_pipeline(sql, pipeline, settings, registry, backfill=backfill, replaces=replace)
         if before is None:
             check_start(row, settings, registry)
-        elif replace:
-            deploy_changes.switch(settings, registry, before)
+        switch.begin(settings, registry, before, row, replaces=replace)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
         warnings = [*deploy_warnings(row, registry), *warnings]
         undo = sql_outlooks(settings, registry, row)
@@ -173,7 +177,8 @@ def deploy(
     if json:
         version = {"revision": row.revision, "changes": [each.to_json() for each in changes]}
         shown = {"backfill_schedule": None if scheduled is None else scheduled.to_json(), "warnings": warnings}
-        answer(
+        switch.end(
+            settings,
             {
                 "pipeline": pipeline,
                 "changed": changed,
@@ -182,7 +187,7 @@ def deploy(
                 "dagster": dagster or None,
                 **shown,
                 **version,
-            }
+            },
         )
         return
     if before is not None and row.revision != before.revision:
@@ -200,6 +205,7 @@ def deploy(
         say(f"Dagster {dagster}")
     if row.desired != "running":
         say(f"Next: rollforward start {pipeline}")
+    switch.end(settings)
 
 
 def _show(

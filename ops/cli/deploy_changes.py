@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.terminal.output import answer, counted, progress, say, table
+from ops.terminal.output import answer, counted, say, table
 
 if TYPE_CHECKING:
     from ops.undo.outlook import Outlook
     from pipelines.config.settings import Settings
-    from pipelines.metastore.registry import PipelineDefinition, Registry
     from pipelines.plan.replacement import QueryChange
 
 Replace = Annotated[
@@ -91,11 +90,3 @@ def show_dry_run(
             say(f"Cannot list the new topics: {problem}" if problem else "Would create no topics.")
         say("Nothing was changed.")
     require_compatible(pipeline, changes)
-
-
-def switch(settings: Settings, registry: Registry, before: PipelineDefinition) -> None:
-    """Restart the pipeline's driver on the new version, if its desired state is running."""
-    from ops.actions.replace import switch_driver
-
-    with progress(f"Switching {before.name} to the new version") as on_progress:
-        switch_driver(settings, registry, before, on_progress)

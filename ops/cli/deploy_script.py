@@ -14,11 +14,12 @@ import typer
 from ops.cli import deploy_changes, schedule
 from ops.cli.context import settings_of_here
 from ops.machine.registry import registry_of
-from ops.terminal.output import answer, note, say, table
+from ops.terminal.output import note, say, table
 from pipelines.scripts.deployment.notices import merged, starts
 from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
+    from ops.cli.deploy_wait import Switch
     from ops.undo.outlook import Outlook
     from pipelines.config.settings import Settings
     from pipelines.metastore.schedules import BackfillSchedule
@@ -148,6 +149,7 @@ def request_of(
 
 def deploy(
     request: Request,
+    switch: Switch,
     *,
     json: bool,
     dry_run: bool = False,
@@ -175,8 +177,7 @@ def deploy(
             )
         if before is None:
             check_start(done.row, settings, registry)
-        elif request.replaces:
-            deploy_changes.switch(settings, registry, before)
+        switch.begin(settings, registry, before, done.row, replaces=request.replaces)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
         assert done.inspection is not None
         undo = script_outlooks(settings, registry, pipeline, done.inspection)
@@ -200,7 +201,7 @@ def deploy(
         }
         about["backfill_schedule"] = None if scheduled is None else scheduled.to_json()
         version = {"revision": done.row.revision, "changes": [each.to_json() for each in done.changes]}
-        answer({"pipeline": pipeline, "changed": done.changed, **about, **version})
+        switch.end(settings, {"pipeline": pipeline, "changed": done.changed, **about, **version})
         return
     if before is not None and request.replaces and done.row.revision != before.revision:
         say(f"Pipeline {pipeline} is replaced by revision {done.row.revision}.")
@@ -236,6 +237,7 @@ def deploy(
         say(f"Dagster {dagster}")
     if done.row.desired != "running":
         say(f"Next: rollforward start {pipeline}")
+    switch.end(settings)
 
 
 def _show_queries(

@@ -15,7 +15,7 @@ PANELS = {
     "Run and watch": ("stop", "run", "logs", "top", "dead-letters", "incidents"),
     "Diagnose and repair": ("doctor", "runbook", "verify", "drift", "recover", "snapshot", "snapshots", "dismiss"),
     "Reprocess": ("backfill", "schedule", "rewind", "reset", "archive", "bootstrap"),
-    "Change a pipeline": ("revert", "rescale", "clone", "export-state", "drop"),
+    "Change a pipeline": ("diff", "revert", "rescale", "clone", "export-state", "drop"),
     "Run the service": ("serve", "agent", "servers", "metastore", "acls"),
 }
 

@@ -3,8 +3,9 @@
 An incident is one action that is due for one driver process. It gets one run, and another only if it is still due after
 that run. A restart that an agent or the watcher has made gets a run too, which only reports it.
 
-Once a run has failed, further crashes belong to the same incident. It gets a run for each hour that it lasts, and one
-when the pipeline has recovered.
+Errors less than an hour apart are one incident, whose second error fails a run. So does a query that its driver or script
+keeps retrying. The incident then gets a failed run for each hour that it lasts, and a successful one after an hour without
+an error, or once a new revision works.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from dataclasses import dataclass, replace
 
 from ops.dagster.reported_failures import REMINDER_S
 from ops.drivers.claims import LAUNCHES
-from ops.drivers.recovery_outcome import Outcome, outcome_of
+from ops.drivers.driver_status import is_up
+from ops.drivers.recovery_outcome import Outcome, keeps_retrying, outcome_of, recent_failures
 from ops.drivers.restarts import Action, RestartRow
 from ops.drivers.supervision import Observer, Situation, backoff_s, decide
 from pipelines.metastore.registry import RUNNING
@@ -24,6 +26,8 @@ _KEYS = {Action.START: "launch", Action.REPLACE: "recover", Action.STOP: "stop"}
 REPORT_AGAIN_S = 300.0
 # In a crash loop, an agent or the watcher gets this long to make an attempt that is due, so that it needs no run.
 LOOP_GRACE_S = 15.0
+# This many errors in an hour get a run, even if the driver has got past each of them at once.
+_RETRIED_ERRORS = 3
 
 
 @dataclass(frozen=True)
@@ -92,7 +96,10 @@ def next_run(
     memory = replace(memory, due_since=(memory.due_since or now) if is_loop else None)
     if situation.in_progress:
         return TickOutcome(decision.reason, memory)
-    report = _first_report(restarts, memory, now) if failed_at is None else _follow_up(situation, memory, failed_at)
+    if failed_at is None:
+        report = _first_report(restarts, memory, now) or _retry_report(situation, memory)
+    else:
+        report = _follow_up(situation, memory, failed_at)
     if report is not None:
         return report
     if memory.due_since is not None:
@@ -125,15 +132,31 @@ def _first_report(restarts: Sequence[RestartRow], memory: SensorState, now: floa
     return None
 
 
+def _retry_report(situation: Situation, memory: SensorState) -> TickOutcome | None:
+    """The run for errors that the driver survives, so that no restart shows them."""
+    status, driver, now = situation.status, situation.driver, situation.now
+    if driver is None or not is_up(status) or status.desired != RUNNING:
+        return None
+    own = [at for at in recent_failures(situation) if at > max(driver.started_at, memory.report_requested_at)]
+    is_stuck = keeps_retrying(situation) and now >= memory.report_requested_at + REPORT_AGAIN_S
+    if not is_stuck and len(own) < _RETRIED_ERRORS:
+        return None
+    key = f"retrying-{status.pipeline}-{now:.0f}"
+    incident = Incident(Action.REPLACE, key, status.error or "a query keeps failing", is_handled=True)
+    return TickOutcome("has a query that keeps failing", replace(memory, report_requested_at=now), incident, key)
+
+
 def _follow_up(situation: Situation, memory: SensorState, failed_at: float) -> TickOutcome | None:
     """The run that ends an open incident, or that shows after an hour that it goes on. None if neither is due."""
     status, now = situation.status, situation.now
     outcome = outcome_of(situation, failed_at)
     # A driver that lasts longer than the backoff is replaced at once, so no tick may see it down.
-    has_failed_again = outcome is Outcome.FAILED or any(row.detected_at > failed_at for row in situation.attempts)
+    recent = recent_failures(situation)
+    times = [*recent, *(row.detected_at for row in situation.attempts)]
+    has_failed_again = outcome is Outcome.FAILED or any(at > failed_at for at in times)
     # The first attempt after a stop gets its chance.
     is_new_start = not situation.attempts and decide(situation, Observer()).action in LAUNCHES
-    if outcome is Outcome.RECOVERED:
+    if outcome is Outcome.RECOVERED and not recent:
         reason = "has recovered"
     elif has_failed_again and not is_new_start and status.desired == RUNNING and now >= failed_at + REMINDER_S:
         reason = "is still failing"

@@ -33,10 +33,13 @@ def undo_entry(pipeline: Deployed) -> dg.MarkdownMetadataValue | None:
     if (previous := way_back(pipeline.revisions)) is None:
         return None
     number = pipeline.revisions[-1].number
-    undo = launchpad_link(REWIND_JOB, REWIND_OP, {**one, "before_revision": number, "revert": True, "downstream": True})
+    undoing = {**one, "before_revision": number, "revert": True, "downstream": True}
+    undo = launchpad_link(REWIND_JOB, REWIND_OP, undoing)
+    stop = launchpad_link(REWIND_JOB, REWIND_OP, {**undoing, "stop": True})
     revert = launchpad_link(REVERT_JOB, REVERT_OP, {**one, "to": previous.number})
     return dg.MetadataValue.md(
-        f"[Undo revision {number}]({undo}) with its results and those downstream, or [Revert]({revert}) only the code. A preview comes first."
+        f"[Undo revision {number}]({undo}) with its results, after a preview. [Stop and preview]({stop}), so that it "
+        f"writes no more. Or [Revert]({revert}) only the code."
     )
 
 

@@ -25,11 +25,12 @@ from ops.dagster.reported import (
     Reported,
     materialization,
     sweep,
+    without_numbers,
 )
 from ops.dagster.versions import batch_materializations
 from ops.machine.environment import settings_now
 from ops.observability.reaches import Reaches
-from ops.observability.verdict import NEVER_STARTED, Verdict, verdicts
+from ops.observability.verdict import NEVER_STARTED, Health, Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 
@@ -69,6 +70,7 @@ def tick(
         found = judge(settings, registry)
         keys = [pipeline.outline.keys for pipeline in pipelines]
         assets = [key for k in keys for key in (k.job, *k.tables.values(), *k.stores.values())]
+        assets += [key for pipeline in pipelines for key in pipeline.outline.target_keys]
         reported = history.latest([overview.KEY, *assets])
         checks = history.checks(
             [dg.AssetCheckKey(k.job, status.CHECK) for k in keys]
@@ -105,6 +107,11 @@ def _job_events(
     # The links always differ with the component, which renames their jobs.
     lag_is_due = bool(differing - {status.LAG_SECONDS, status.UNDO, status.REACH}) and now - last.at >= LAG_EVERY_S
     changed |= status.REACH in differing and now - last.at >= REACH_EVERY_S
+    if verdict.health is Health.FAILING:
+        # Dagster draws every materialization as a success, so only a new cause gets one. The check shows the rest.
+        cause = status.STATUS if verdict.failure is None else status.ERROR
+        is_same = without_numbers(values.get(cause)) == without_numbers(last.values.get(cause))
+        changed, lag_is_due = not is_same or status.REVISION in differing, False
     # Dagster hides a check without a run that is stored in the same second as a run's materialization.
     after_run = check is not None and check.in_run
     # Dagster's own "Never materialized" is right for a pipeline that never ran.

@@ -129,8 +129,10 @@ def recover(
         require_lasting_machine(context.instance)
         watch = RecoveryWatch(context, settings, registry, registry.pipeline(pipeline), timeout_s)
         observer = Observer(alert=reason, alert_at=restart_if_older_than)
-        with watch.reporting():
+        with watch.reporting(is_manual=not only_if_desired):
             launch, situation = _restart_until_recovered(watch, observer, estimated, is_manual=not only_if_desired)
+            if only_if_desired:
+                watch.require_no_relapse(situation)
             is_claimed = only_if_desired and launch is not None
             if not is_claimed and (found := _report_restarts(context, registry, situation, reason)):
                 return found
@@ -214,6 +216,7 @@ def report_restarts(context: dg.OpExecutionContext, pipeline: str, *, reason: st
         watch = RecoveryWatch(context, settings, registry, row, timeout_s)
         with watch.reporting():
             recovered = watch.await_recovery()
+            watch.require_no_relapse(recovered)
             found = _report_restarts(context, registry, recovered, reason)
         context.log.info(f"{pipeline} has recovered, with revision {row.revision}")
     return found or {"pipeline": pipeline, "pid": recovered.status.pid}

@@ -13,12 +13,13 @@ from ops.dagster.failure import failure_of
 from ops.dagster.reported_failures import REMINDER_S, ReportedFailures
 from ops.dagster.restart_report import reports_of, restart_tags
 from ops.drivers.claims import LAUNCHES
-from ops.drivers.recovery_outcome import Outcome, outcome_of
+from ops.drivers.recovery_outcome import Outcome, has_relapsed, outcome_of, recent_failures
 from ops.drivers.recovery_wait import NotRecovered, await_progress, situation_of
 from ops.drivers.restarts import Restarts
 from ops.drivers.supervision import Observer, Situation, decide
-from ops.observability.report_text import report_text
+from ops.observability.report_text import error_text, report_text
 from ops.observability.verdict import Verdict, verdicts
+from ops.terminal.output import counted
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from statestore.errors import RollforwardError
@@ -58,12 +59,26 @@ class RecoveryWatch:
                 return True
         return False
 
+    def require_no_relapse(self, recovered: Situation) -> None:
+        """Raise `NotRecovered` if errors recur, and no failed run of the last hour shows that."""
+        recent, failed_at = recent_failures(recovered), self._failed_at
+        if failed_at is None:
+            is_due = has_relapsed(recovered)
+        else:
+            is_due = recovered.now >= failed_at + REMINDER_S and any(at > failed_at for at in recent)
+        if is_due:
+            times = counted(len(recent), "time")
+            raise NotRecovered(
+                f"{self.pipeline.name} keeps failing: {times} in the last hour. {_last_error(recovered)}"
+            )
+
     @contextmanager
-    def reporting(self) -> Iterator[None]:
-        """Close the pipeline's incident if the block succeeds. Otherwise act as `reporting_failure`."""
+    def reporting(self, *, is_manual: bool = False) -> Iterator[None]:
+        """Act as `reporting_failure`. A success closes the incident, unless it is a sensor's and an error is recent."""
         with self.reporting_failure():
             yield
-        ReportedFailures(self.registry.engine).close(self.pipeline.name)
+        if is_manual or not recent_failures(self._observe()):
+            ReportedFailures(self.registry.engine).close(self.pipeline.name)
 
     @contextmanager
     def reporting_failure(self) -> Iterator[None]:
@@ -107,3 +122,8 @@ class RecoveryWatch:
             last = restarts[-1]
             self.context.log.info(reports_of(self.registry, [last])[0].text())
             self.context.instance.add_run_tags(self.context.run_id, restart_tags(last.cause, actor=last.actor))
+
+
+def _last_error(situation: Situation) -> str:
+    error = situation.failures and situation.failures.past_error
+    return f"The last error:\n{error_text(error, indent=2)}" if error else ""

@@ -25,6 +25,7 @@ from pipelines.metastore.registry import PipelineDefinition
 from statestore.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from ops.operations.rewind import Rewind
     from ops.operations.work import Work
 
 # The time of a rewind grows with the state.
@@ -63,6 +64,9 @@ class RewindConfig(ConfirmedConfig):
         default=[], description="Accept that these queries, each as [PIPELINE.]QUERY, can lose rows or get others."
     )
     downstream: bool = Field(default=False, description="Also rewind the queries that stream from its Delta tables.")
+    stop: bool = Field(
+        default=False, description="Stop the pipeline before the preview. The confirmation starts it again."
+    )
 
 
 @dg.op(name=REVERT_OP, description="Gives a pipeline an earlier revision's code, and keeps its offsets and state.")
@@ -100,19 +104,28 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
         if not request.has_target and row.rewind is None:
             raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
         if not config.confirm:
+            if config.stop:
+                _stop_for_preview(context, Rewind(request), work)
             plan = Rewind(request).plan(work)
             accepted = _confirmed(
-                config, plan.revision, allow_repeats=bool(plan.repeats), allow_differences=plan.differs
+                config, plan.revision, allow_repeats=bool(plan.repeats), allow_differences=plan.differs, stop=False
             )
             link = launchpad_link(REWIND_JOB, REWIND_OP, accepted)
             twice = f", and write the later rows of {', '.join(plan.repeats)} twice" if plan.repeats else ""
             lossy = f", and accept that {', '.join(plan.differs)} can lose rows" if plan.differs else ""
-            _report_preview(context, plan.lines(), f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})")
+            link = f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})"
+            _report_preview(context, plan.lines(), link, is_stopped=work.definition().awaits_undo)
             return plan.to_json()
         _before_change(context, row, _downstream_of(work, row) if config.downstream else ())
         done = Rewind(request).run(work, config.previewed_revision or None)
     _report(context, "rewound", [*done.plan.lines(), *done.lines()])
     return done.to_json()
+
+
+def _stop_for_preview(context: dg.OpExecutionContext, operation: "Rewind", work: "Work") -> None:
+    operation.stop_for_preview(work)
+    if work.definition().awaits_undo:
+        context.log.warning(f"{work.pipeline} is stopped until you confirm the undo, or materialize its job asset")
 
 
 @contextmanager
@@ -161,16 +174,17 @@ def _before_change(
     context: dg.OpExecutionContext, row: PipelineDefinition, others: Sequence[PipelineDefinition] = ()
 ) -> None:
     """Keep the sensors away from the pipeline. The run may also start the `others`."""
-    if any(each.is_wanted for each in (row, *others)):
+    if any(each.is_wanted or each.awaits_undo for each in (row, *others)):
         require_lasting_machine(context.instance)
     tag_run(context, row.name)
 
 
-def _report_preview(context: dg.OpExecutionContext, lines: Sequence[str], link: str) -> None:
-    _report(context, "preview", lines, f"Nothing has changed yet. **{link}**")
-    context.log.warning(
-        "This is a preview, and nothing was changed. To go ahead, open `plan` below and follow its link."
-    )
+def _report_preview(
+    context: dg.OpExecutionContext, lines: Sequence[str], link: str, *, is_stopped: bool = False
+) -> None:
+    state = "The pipeline is stopped, and nothing else" if is_stopped else "Nothing"
+    _report(context, "preview", lines, f"{state} has changed yet. **{link}**")
+    context.log.warning(f"This is a preview. {state} has changed. To go ahead, open `plan` below and follow its link.")
 
 
 def _report(context: dg.OpExecutionContext, result: str, lines: Sequence[str], footer: str = "") -> None:

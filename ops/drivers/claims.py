@@ -31,6 +31,7 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.agents import AssignmentRow
 from pipelines.metastore.database import writing
 from pipelines.metastore.registry import DriverRow, Registry
+from pipelines.metastore.stored_failure import failures_of
 from statestore.errors import Unavailable, fault_of, text_of
 from statestore.failpoints import reach
 from statestore.runtime.clock import Deadline
@@ -64,6 +65,7 @@ def observe(settings: Settings, registry: Registry, deployed_at: Mapping[str, fl
             busy=busy.get(name, ""),
             is_taken_over=name in group.assignments and group.assignments[name].taken_over,
             attempts_max=settings.restart_attempts_max,
+            failures=failures_of(driver, deployed_at[name], time.time()),
         )
         if situation.ends_count:
             ended.append(situation.attempts[-1])

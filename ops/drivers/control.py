@@ -26,7 +26,6 @@ from ops.drivers.driver_processes import (
     final_points_progress,
 )
 from ops.drivers.driver_status import (
-    HEARTBEAT_STALE_S,
     LIVING,
     STOPPING,
     PipelineStatus,
@@ -49,7 +48,7 @@ from pipelines.config.settings import Settings
 from pipelines.host.out_of_memory import KernelKills
 from pipelines.host.processes import runs
 from pipelines.metastore.embedded import set_desired_state
-from pipelines.metastore.progress import FINAL_POINTS, hang_of
+from pipelines.metastore.progress import FINAL_POINTS, HEARTBEAT_STALE_S, hang_of
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, DriverRow, Registry
 from pipelines.scripts.deployment.spark_change import require_continuable
 from statestore.errors import InvalidConfig, Unavailable
@@ -81,6 +80,8 @@ __all__ = [
     "statuses",
     "stop",
 ]
+# How long a launch waits for the driver to run.
+START_S = 900.0
 _POLL_S = 0.2
 # How long `start` waits for a driver that is stopping. The process that stops it has its own timeout.
 _STOPPING_S = 60.0
@@ -141,7 +142,7 @@ def launch(
     registry: Registry,
     name: str,
     *,
-    timeout_s: float = 900.0,
+    timeout_s: float = START_S,
     accept_loss: bool = False,
     on_progress: Progress = lambda _step, _detail: None,
 ) -> int:

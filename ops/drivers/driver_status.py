@@ -11,12 +11,11 @@ from typing import Any
 
 from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
-from pipelines.metastore.progress import QueryProgress, Trouble, hang_of, progress_of, report_of
+from pipelines.metastore.progress import HEARTBEAT_STALE_S, QueryProgress, Trouble, hang_of, progress_of, report_of
 from pipelines.metastore.registry import DEAD, FINISHED, RUNNING, STOPPED, BatchRow, DriverRow, Registry
 from pipelines.scripts.deployment.declared_tables import Targets, writes_advice
 from pipelines.scripts.deployment.differences import difference_warning
 
-HEARTBEAT_STALE_S = 15.0
 _CLOCK_SKEW_S = 60.0
 _UP = ("starting", "recovering", "running")
 STOPPING = "stopping"

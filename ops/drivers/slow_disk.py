@@ -11,10 +11,10 @@ from collections.abc import Iterable
 
 import structlog
 
-from ops.drivers.driver_status import HEARTBEAT_STALE_S, LIVING
+from ops.drivers.driver_status import LIVING
 from pipelines.config.settings import Settings
 from pipelines.host.processes import runs, waits_for_disk
-from pipelines.metastore.progress import Trouble, report_of
+from pipelines.metastore.progress import HEARTBEAT_STALE_S, Trouble, report_of
 from pipelines.metastore.registry import DriverRow, Registry
 from statestore.runtime.clock import Deadline
 

@@ -18,11 +18,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ops.drivers.driver_status import HEARTBEAT_STALE_S, PipelineStatus, is_up
+from ops.drivers.driver_status import PipelineStatus, is_up
 from ops.drivers.recovery_status import running_restore
 from ops.drivers.restarts import STEADY_S, Action, RestartRow
-from pipelines.metastore.progress import FINAL_POINTS, Condition, judge, progress_of
+from pipelines.metastore.progress import FINAL_POINTS, HEARTBEAT_STALE_S, Condition, judge, progress_of
 from pipelines.metastore.registry import DEAD, RUNNING, STOPPED, DriverRow
+from pipelines.metastore.stored_failure import StoredFailure
 
 BACKOFF_FIRST_S = 5.0
 BACKOFF_MAX_S = 300.0
@@ -42,6 +43,7 @@ class Situation:
     busy: describes a start, stop or run in progress, if there is one.
     is_taken_over: it has moved from a lost agent, whose driver may return and fence the new one.
     attempts_max: the setting `restart_attempts_max`.
+    failures: what its drivers know about its errors.
     """
 
     status: PipelineStatus
@@ -53,6 +55,7 @@ class Situation:
     busy: str = ""
     is_taken_over: bool = False
     attempts_max: int = 0
+    failures: StoredFailure | None = None
 
     @property
     def in_progress(self) -> str:

@@ -56,7 +56,7 @@ def onset(failure: Failure, now: float | None = None) -> str:
         return text
     if since is None or began is None:
         return f"{text}, in revision {revision}"
-    if failure.began_with_revision:
+    if failure.began_with_revision and failure.may_be_code:
         return f"{text}, when revision {revision} began"
     return f"{text}. Revision {revision} began at {_clock(began, now)}"
 

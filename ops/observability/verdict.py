@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from infra.stack import Stack
 from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, standbys_text, statuses
+from ops.drivers.recovery_outcome import failure_times
 from ops.drivers.recovery_status import STALLED_S_MAX, estimate_text, estimated_s, running_restore
 from ops.drivers.restarts import RestartRow, Restarts
 from ops.drivers.supervision import is_steady
@@ -31,7 +32,7 @@ from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.standing_warnings import StandingWarning, StandingWarnings
-from pipelines.metastore.stored_failure import StoredFailure, stored_failure
+from pipelines.metastore.stored_failure import StoredFailure, failures_of
 from pipelines.metastore.validate import DESIRED
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.differences import difference_warning
@@ -46,6 +47,8 @@ WAITING_S_MAX = 120.0
 STARTING_S_MAX = 600.0
 # After this long, the command of an unfinished rewind has probably been killed.
 REWINDING_S_MAX = 1800.0
+# The alert `RollforwardPipelineFailing` fires at this many failures in this many seconds.
+RECENT_FAILURES_MAX, RECENT_S = 3, 900.0
 
 
 class State(StrEnum):
@@ -87,6 +90,7 @@ class Verdict:
     recovery would take, if that is known. `stalled` are the queries that are late, stalled or hung. `failure` is
     set if it is failing because of its driver's error or death. `warnings` are those that stand until rows are repaired.
     `has_failed_write`: the live or finished driver reports a write whose error a `foreachBatch` function has caught.
+    `failure_times` are those of the deployed revision's latest failures, with kills and failed starts.
     """
 
     pipeline: str
@@ -103,6 +107,12 @@ class Verdict:
     failure: Failure | None = None
     warnings: tuple[StandingWarning, ...] = ()
     has_failed_write: bool = False
+    failure_times: tuple[float, ...] = ()
+
+    @property
+    def recent_failures(self) -> int:
+        """The number of failures in the last `RECENT_S` seconds."""
+        return sum(at > time.time() - RECENT_S for at in self.failure_times)
 
     @property
     def problem(self) -> ErrorRecord:
@@ -171,8 +181,8 @@ def verdicts(
         seen, driver = observed[row.name]
         attempts = [each for each in restarts.get((row.name, row.deployed_at), ()) if each.counts]
         latest = attempts[-1] if attempts else None
-        restart = _recent_restart(driver, latest)
-        stored = stored_failure(driver, row.deployed_at)
+        restart = _current_restart(driver, latest)
+        failures = failures_of(driver, row.deployed_at, time.time())
         pending = pending_change(row)
         state, cause = driver_state(
             seen,
@@ -187,12 +197,14 @@ def verdicts(
         live = driver if seen.alive else None
         queries = judged_queries(settings, registry, row, live, lag) if live and seen.state == RUNNING else []
         stalled = tuple(facts.query for facts, condition in queries if condition >= Condition.LATE)
+        unresolved = _unresolved(seen, state, failures, restart)
         outcome = (
             _rewinding(row, cause, kafka_cause)
+            or _awaiting_undo(row)
             or _not_wanted(seen, state, cause, kafka_cause)
-            or _with_restore(_failure(seen, state, cause, restart, kafka_cause, stored), seen, live)
-            or _unproven_restart(registry, seen, restart, lag, stored)
+            or _with_restore(_failure(seen, state, cause, kafka_cause), seen, live, unresolved)
             or _stuck_start(registry, row, state, seen, driver, latest)
+            or unresolved
             or _warning(settings, seen, state, cause, lag, reasons, queries)
             or _moved(row, state)
             or _differing(row, state)
@@ -204,7 +216,7 @@ def verdicts(
         failure = None
         # Without its agent, no attempt follows, and that is the more urgent cause.
         if isinstance(outcome, _DriverFails) and driver is not None and (is_up(seen) or not agents.problem(row.name)):
-            failure = driver_failure(seen, driver, stored, attempts, attempts_max=settings.restart_attempts_max)
+            failure = driver_failure(seen, driver, failures, attempts, attempts_max=settings.restart_attempts_max)
             failure = with_way_back(failure, row)
         estimate_s = estimated_s(live)
         recovery = "" if estimate_s is None else estimate_text(estimate_s, wanted_s=settings.recovery_time_s)
@@ -216,6 +228,7 @@ def verdicts(
         found[row.name] = Verdict(
             *(row.name, state, health, headline, line, lag, reasons, live),
             *(fault, recovery, stalled, failure, warnings, _has_failed_write(seen, state, live)),
+            failure_times(row, failures, attempts),
         )
     return dict(sorted(found.items()))
 
@@ -250,14 +263,14 @@ def _kafka_problem(seen: PipelineStatus, lag: PipelineLag, *, is_kafka_down: boo
     return _KafkaProblem(f"{_sentence(lag.error)}. This happened while reading the status. {driver}", fault)
 
 
-def _recent_restart(driver: DriverRow | None, latest: RestartRow | None) -> RestartRow | None:
-    """The latest restart attempt, if it is in progress or has started this driver, which is not steady yet."""
+def _current_restart(driver: DriverRow | None, latest: RestartRow | None) -> RestartRow | None:
+    """The latest restart attempt, if it is in progress or has started this driver."""
     if latest is None or driver is None:
         return None
-    if latest.ended_at is None and driver.started_at < latest.detected_at:
-        return latest
-    is_its_driver = latest.ended_at is None or driver.started_at <= latest.ended_at
-    return latest if is_its_driver and not is_steady(driver) else None
+    if latest.ended_at is not None:
+        return latest if driver.started_at <= latest.ended_at else None
+    # A supervisor that is killed never records the end of its attempt.
+    return latest if driver.started_at < latest.detected_at or not is_steady(driver) else None
 
 
 def driver_state(
@@ -316,17 +329,26 @@ def _rewinding(row: PipelineDefinition, cause: str, kafka: str) -> _Outcome:
     return Health.FAILING if is_stuck else Health.WARNING, "In an unfinished rewind", f"{cause} {kafka}"
 
 
+def _awaiting_undo(row: PipelineDefinition) -> _Outcome:
+    cause = (
+        "It was stopped for the preview of an undo, and processes no records. "
+        f"Confirm that preview, or keep its code with `rollforward start {row.name}`."
+    )
+    return (Health.WARNING, "Stopped for an undo", cause) if row.awaits_undo else None
+
+
 def _not_wanted(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Outcome:
     if seen.desired == RUNNING or state == FINISHED:
         return None
     return Health.STOPPED, state.capitalize(), f"{cause} {kafka}"
 
 
-def _with_restore(failure: _Outcome, seen: PipelineStatus, driver: DriverRow | None) -> _Outcome:
+def _with_restore(failure: _Outcome, seen: PipelineStatus, driver: DriverRow | None, unresolved: _Outcome) -> _Outcome:
     """Add a running restore to the failure, if there is either. A restore may take any time, as long as it advances."""
     restore = running_restore(driver)
     if restore is None or not is_up(seen):
         return failure
+    failure = failure or unresolved
     progress = f"The driver is restoring its stores: {restore.text}."
     if restore.is_stuck:
         progress = (
@@ -340,31 +362,14 @@ def _with_restore(failure: _Outcome, seen: PipelineStatus, driver: DriverRow | N
     return Health.FAILING, "Failing", progress if failure is None else f"{failure[2].rstrip('.')}. {progress}"
 
 
-def _failure(
-    seen: PipelineStatus, state: str, cause: str, restart: RestartRow | None, kafka: str, stored: StoredFailure | None
-) -> _Outcome:
+def _failure(seen: PipelineStatus, state: str, cause: str, kafka: str) -> _Outcome:
     if state == FINISHED:
         return None
     if kafka:
         return Health.FAILING, "Failing", kafka
-    is_between = state in (STARTING, RECOVERING)
-    if is_between and restart is not None and (_may_recur(restart) or _is_unresolved(stored) or seen.state == FAILED):
-        # Between two failures, the new driver has no error yet.
-        failure = _sentence(seen.error or restart_error(restart))
-        return _DriverFails(cause=f"{failure} (restart {restart.attempt} is in progress)")
     if state == FAILED:
         return _DriverFails(cause=cause) if seen.needs_recovery else (Health.FAILING, "Failing", cause)
     return _DriverFails(cause=_sentence(seen.error)) if is_retrying(seen) else None
-
-
-def _is_unresolved(stored: StoredFailure | None) -> bool:
-    """Whether a query or the user's code has failed, and has made no progress since."""
-    return stored is not None and stored.error is not None and bool(stored.error.place)
-
-
-def _may_recur(restart: RestartRow) -> bool:
-    """Whether the restart follows several failures, or a fault of a dependency, which no restart repairs."""
-    return restart.attempt > 1 or fault_in(restart.cause) is not None
 
 
 def is_retrying(seen: PipelineStatus) -> bool:
@@ -372,20 +377,19 @@ def is_retrying(seen: PipelineStatus) -> bool:
     return is_up(seen) and seen.trouble == Trouble.RETRYING
 
 
-def _unproven_restart(
-    registry: Registry, seen: PipelineStatus, restart: RestartRow | None, lag: PipelineLag, stored: StoredFailure | None
+def _unresolved(
+    seen: PipelineStatus, state: str, failures: StoredFailure | None, restart: RestartRow | None
 ) -> _Outcome:
-    """A driver that runs after a failure that may recur, but has not committed any of the waiting input yet."""
-    if restart is None:
+    """An error after which its query has neither finished a batch nor found no input."""
+    if state == FINISHED or failures is None or failures.error is None:
         return None
-    failure = _sentence(restart_error(restart))
-    outcome = _DriverFails(cause=f"{failure} (no batch has finished since restart {restart.attempt})")
-    if seen.state in (RUNNING, STOPPING) and _is_unresolved(stored):
-        # The batches of its other queries prove nothing.
-        return outcome
-    if seen.state != RUNNING or not _may_recur(restart) or not lag.offsets:
-        return None
-    return outcome if registry.batches_around(seen.pipeline, restart.detected_at)[1] is None else None
+    # The texts name the fault of a dependency, which the record does not.
+    text = seen.error if seen.state == FAILED else failures.error.summary
+    if restart is not None and restart.detected_at >= max(failures.times, default=0.0):
+        text = restart_error(restart)
+    if restart is not None and state in (STARTING, RECOVERING):
+        return _DriverFails(cause=f"{_sentence(text)} (restart {restart.attempt} is in progress)")
+    return _DriverFails(cause=f"{_sentence(text)} (no batch has finished since)")
 
 
 def _stuck_start(

@@ -19,6 +19,10 @@ class Rewind:
         """What `run` would do. Raises the same errors, except those that an `--allow` flag lifts."""
         return rewind.preview(work.settings, work.registry, work.pipeline, self.request, work.on_progress)
 
+    def stop_for_preview(self, work: Work) -> None:
+        """Stop the pipeline, so that it writes nothing until `run` starts it again. One that is stopped stays so."""
+        rewind.stop_for_preview(work.settings, work.registry, work.pipeline, self.request, work.on_progress)
+
     def run(self, work: Work, previewed: int | None = None) -> RewindResult:
         """Carry it out. `previewed` is the revision of a plan that the user has seen, which it must still have."""
         unfinished = work.definition().rewind

@@ -7,12 +7,12 @@ from typing import Any
 from fastapi import APIRouter, HTTPException, Request, Response
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, Gauge, generate_latest
 
-from ops.observability.lag import measure_lags
-from ops.observability.verdict import verdicts
+from ops.observability.verdict import Health, verdicts
 from ops.routes.table_routes import pipeline_or_404, registry_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.api import HAS_API_TOKEN
-from pipelines.metrics.catalogue import LAG_OFFSETS, LAG_SECONDS
+from pipelines.metastore.registry import RUNNING
+from pipelines.metrics.catalogue import FAILING, LAG_OFFSETS, LAG_SECONDS, RECENT_FAILURES
 
 # Not the cause: an error can quote a record, which the read-only token must not see.
 _STATUS_FIELDS = ("pipeline", "state", "health", "headline", "fault", "lag", "lag_s")
@@ -22,15 +22,19 @@ def lag_routes(settings: Settings) -> APIRouter:
     """Build the routes `/metrics`, `/status` and each pipeline's report. A lag that is unknown has no series."""
     routes = APIRouter(tags=["metrics"])
 
-    @routes.get("/metrics", summary="Each query's lag, for Prometheus", response_class=Response)
+    @routes.get("/metrics", summary="Each pipeline's lag and health, for Prometheus", response_class=Response)
     def metrics(request: Request) -> Response:
-        page = CollectorRegistry()
-        seconds, offsets = (
+        page, registry = CollectorRegistry(), registry_of(request, settings)
+        seconds, offsets, failing, failures = (
             Gauge(metric.name, metric.text, ("pipeline", *metric.labels), registry=page)
-            for metric in (LAG_SECONDS, LAG_OFFSETS)
+            for metric in (LAG_SECONDS, LAG_OFFSETS, FAILING, RECENT_FAILURES)
         )
-        for pipeline, lag in measure_lags(settings, registry_of(request, settings)).items():
-            for query in lag.queries:
+        found, desires = verdicts(settings, registry), registry.desires()
+        for pipeline, verdict in found.items():
+            should_run = desires.get(pipeline) == RUNNING
+            failing.labels(pipeline, settings.service).set(should_run and verdict.health is Health.FAILING)
+            failures.labels(pipeline, settings.service).set(verdict.recent_failures if should_run else 0)
+            for query in verdict.lag.queries:
                 for gauge, value in ((seconds, query.seconds), (offsets, query.offsets)):
                     if value is not None:
                         gauge.labels(pipeline, query.query, settings.service).set(value)

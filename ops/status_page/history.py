@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Row, case, func, select
+from sqlalchemy import ColumnElement, Connection, Row, case, func, or_, select
 from sqlalchemy.orm import Mapped
 
 from ops.drivers.restarts import Action, RestartRow
 from ops.observability.top import RATE_S
-from pipelines.metastore.registry import ROWS_KEPT, BatchRow, PipelineDefinition, RecoveryRow, TotalsRow
+from pipelines.metastore.registry import PLANNED_START, ROWS_KEPT, BatchRow, PipelineDefinition, RecoveryRow, TotalsRow
 
 BUCKETS = 60
 _MINUTES_MIN, _MINUTES_MAX = 3, 60
@@ -133,6 +133,8 @@ def _recoveries(connection: Connection, window: Window) -> list[tuple[str, float
         .where(RecoveryRow.id > _cutoff(connection, RecoveryRow.id), finished >= window.start)
         # A task that has never committed has nothing to recover.
         .where(RecoveryRow.plan["batch"].as_integer() >= 0)
+        # Nor has one that finds its store up to date after a stop or a deploy.
+        .where(or_(RecoveryRow.cause != PLANNED_START, RecoveryRow.plan["way"].as_string() != "nothing"))
         .group_by(RecoveryRow.pipeline, _bucket(finished, window))
     )
     return [

@@ -97,5 +97,5 @@ def of_joiners(rows: Sequence[PipelineDefinition], location: str) -> Iterator[Di
 def _may_join(row: PipelineDefinition, record: QueryRecord) -> bool:
     """Whether a query of an earlier release joins some table, or could run and do so without that being known."""
     is_analysed = record.backfill.get("method", NONE) != NONE
-    could_run = row.is_wanted or row.start_schedule is not None
+    could_run = row.is_wanted or row.awaits_undo or row.start_schedule is not None
     return bool(record.backfill.get("needs_current_tables")) or (could_run and not is_analysed)

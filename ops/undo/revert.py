@@ -14,8 +14,8 @@ from ops.actions.replace import sql_file_changes, switch_driver
 from ops.machine.environment import Progress
 from ops.scripts.deploy import dry_run_script, register_script
 from ops.scripts.stored_request import stored_request
+from ops.undo.code_difference import CodeDifference, code_difference, kept_revision, stored_sql
 from pipelines.config.settings import Settings
-from pipelines.metastore.command import CODE
 from pipelines.metastore.decide import decide_by_kind
 from pipelines.metastore.deploy import KafkaResources
 from pipelines.metastore.embedded import execute, require_current
@@ -23,7 +23,7 @@ from pipelines.metastore.pipeline_body import StageEntry, StateTopicIds
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry, definition_of
 from pipelines.metastore.relations import SnapshotCatalogue
-from pipelines.metastore.revisions import Revision, code_name
+from pipelines.metastore.revisions import Revision
 from pipelines.metastore.statement import Job, Statement, deploy_job, deploy_script
 from pipelines.metastore.validate import PIPELINE
 from pipelines.plan import Query
@@ -39,6 +39,7 @@ class RevertPlan:
     """A checked revert of the pipeline `row` to the code of `target`. It deploys either `sql` or `script`.
 
     `after` is the definition that results, if the revert is needed. Stages that it adds have no topic ids yet.
+    `difference` is what has changed since the target, and is taken back.
     """
 
     row: PipelineDefinition
@@ -48,6 +49,7 @@ class RevertPlan:
     sql: str = field(default="", repr=False)
     script: tuple[Request, Inspection] | None = field(default=None, repr=False)
     after: PipelineDefinition | None = field(default=None, repr=False)
+    difference: CodeDifference | None = None
 
     @property
     def is_needed(self) -> bool:
@@ -60,6 +62,10 @@ class RevertPlan:
         if not self.is_needed:
             return [f"{name} already has the code of revision {target.number}."]
         lines = [f"{name} gets the code of revision {target.number} ({target.time_text}, {target.summary})."]
+        if self.difference is not None:
+            lines.append(
+                f"{self.difference.summary()} `rollforward diff {name} --from {target.number}` shows the code."
+            )
         for each in self.changes:
             stores = (f"store {store} is {fate}" for store, fate in each.stores.items())
             lines.append("; ".join([f"Query {each.query} is {each.change}", *stores, *each.notes]) + ".")
@@ -70,6 +76,7 @@ class RevertPlan:
             "pipeline": self.row.name,
             "to": self.target.to_json(),
             "changes": [each.to_json() for each in self.changes],
+            "difference": self.difference and self.difference.to_json(),
             "warnings": list(self.notices),
         }
 
@@ -89,18 +96,20 @@ def plan_revert(
     """
     require_current(settings)
     row = registry.pipeline(pipeline)
-    plan = RevertPlan(row, _replaced_by(row, before) if to is None else _numbered(row, to))
+    plan = RevertPlan(row, _replaced_by(row, before) if to is None else kept_revision(row, to))
     if not plan.is_needed:
         return plan
 
     if row.script is None:
-        sql = _stored_sql(registry, pipeline, plan.target)
+        _require_own_file(registry, pipeline)
+        sql = stored_sql(registry, row, plan.target)
         plan = replace(plan, sql=sql, changes=tuple(sql_file_changes(settings, registry, pipeline, sql)))
     else:
         request = replace(stored_request(settings, registry, row, plan.target), keeps_undelivered=keeps_undelivered)
         found, changes = dry_run_script(request, settings, registry)
         notices = tuple(map(str, merged(tuple(dict.fromkeys(found.notices)))))
         plan = replace(plan, script=(request, found), changes=tuple(changes), notices=notices)
+    plan = replace(plan, difference=code_difference(settings, registry, row, plan.target, row.revisions[-1]))
     with registry.engine.connect() as connection:
         accepted = decide_by_kind(_statement(plan), Snapshot(connection), _ReadOnlyResources(settings))
     body = next((change.body for change in accepted.changes if change.kind == PIPELINE), None)
@@ -134,19 +143,6 @@ def revert(
     return row
 
 
-def _numbered(row: PipelineDefinition, number: int) -> Revision:
-    """The listed revision whose code the revision `number` had. They differ after a rescale."""
-    if not row.revisions[0].number <= number <= row.revision:
-        raise InvalidInput(
-            "this revision is no longer kept" if 0 < number < row.revision else "the pipeline has no such revision",
-            pipeline=row.name,
-            revision=number,
-            kept=", ".join(str(each.number) for each in row.revisions),
-            hint="choose a kept revision, or deploy the code with --replace",
-        )
-    return next(each for each in reversed(row.revisions) if each.number <= number)
-
-
 def _replaced_by(row: PipelineDefinition, number: int | None) -> Revision:
     """The revision before `number`, or before the deployed code. Raises `InvalidInput` unless its code differs."""
     if number is None:
@@ -160,7 +156,7 @@ def _replaced_by(row: PipelineDefinition, number: int | None) -> Revision:
             )
     if number == 1:
         raise InvalidInput("the first revision has no code before it", pipeline=row.name)
-    undone, target = _numbered(row, number), _numbered(row, number - 1)
+    undone, target = kept_revision(row, number), kept_revision(row, number - 1)
     if undone.number != number:
         raise InvalidInput(
             f"revision {number} is a rescale or an import of state, which changed no code",
@@ -178,14 +174,13 @@ def _replaced_by(row: PipelineDefinition, number: int | None) -> Revision:
     return target
 
 
-def _stored_sql(registry: Registry, pipeline: str, target: Revision) -> str:
+def _require_own_file(registry: Registry, pipeline: str) -> None:
     with registry.engine.connect() as connection:
         snapshot = Snapshot(connection)
         # Other queries are planned with the columns of that stream or table, which only a statement changes.
         if any(relation.query == pipeline.upper() for relation in SnapshotCatalogue(snapshot).all()):
             hint = "run the earlier statement with CREATE OR REPLACE in `rollforward sql`"
             raise InvalidInput("a query of the SQL shell cannot be reverted", pipeline=pipeline, hint=hint)
-        return str(snapshot.get(CODE, code_name(pipeline, target.code))["sql"])
 
 
 def _statement(plan: RevertPlan) -> Statement:

@@ -45,9 +45,10 @@ from ops.undo.revert import RevertPlan, plan_revert, store_revert
 from ops.undo.scripts import Scripts
 from pipelines.admin.stages import abort_open
 from pipelines.config.settings import Settings
+from pipelines.metastore.checkpoint_uses import Cause
 from pipelines.metastore.deploy import deployed_stages
-from pipelines.metastore.embedded import require_current
-from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
+from pipelines.metastore.embedded import require_current, set_desired_state
+from pipelines.metastore.registry import RUNNING, STOPPED, PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.deployment.lineage import query_names
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
@@ -76,6 +77,19 @@ def preview(
     with Scripts(settings, registry, _script_after(revert, row, settings, on_progress), on_progress) as scripts:
         downstream_rows(settings, registry, scripts, request)
         return plan_rewind(settings, registry, scripts, request, revert, on_progress)
+
+
+def stop_for_preview(
+    settings: Settings, registry: Registry, pipeline: str, request: Request, on_progress: Progress
+) -> None:
+    """Stop the pipeline until a rewind ends, or until someone starts it. Raises `InvalidInput` for an impossible request."""
+    require_current(settings)
+    require_possible(registry.pipeline(pipeline), request)
+    set_desired_state(pipeline, STOPPED, settings, registry, cause=Cause.PREVIEW)
+    reach("rewind.held-for-preview")
+    if registry.pipeline(pipeline).awaits_undo:
+        on_progress(pipeline, "stopping after the current batch")
+        control.end_running(settings, registry, pipeline, on_progress=on_progress)
 
 
 def rewind(

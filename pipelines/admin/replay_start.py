@@ -31,8 +31,9 @@ class ReplayStart:
     @classmethod
     def of(cls, row: PipelineDefinition) -> ReplayStart:
         """That of a pipeline, as it is stored, which is rewound now."""
-        if row.is_wanted or (schedule := row.start_schedule) is None:
-            return cls(now_ms(), is_certain=row.is_wanted)
+        is_certain = row.is_wanted or row.awaits_undo
+        if is_certain or (schedule := row.start_schedule) is None:
+            return cls(now_ms(), is_certain=is_certain)
         tick_ms = next_tick_ms(schedule["cron"], schedule["timezone"], now_ms() + _REWIND_MS)
         return cls(tick_ms, is_scheduled=True, is_certain=False)
 

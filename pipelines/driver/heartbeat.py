@@ -10,6 +10,7 @@ import os
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -22,9 +23,9 @@ from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
 from pipelines.host.error_record import ErrorRecord, storable_text
 from pipelines.host.processes import own_agent, started_of
-from pipelines.metastore.progress import Trouble
+from pipelines.metastore.progress import HAS_ALL_QUERIES, IS_STOPPING, Condition, Trouble, facts_in, judge
 from pipelines.metastore.recomputes import Recomputes
-from pipelines.metastore.registry import RUNNING, Registry
+from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, Registry
 from pipelines.metastore.stored_failure import StoredFailure, inherited
 
 log = structlog.get_logger()
@@ -59,6 +60,9 @@ class Heartbeat:
     ) -> None:
         self._blocker = blocker
         self._failure = StoredFailure(deployed_at, revision)
+        # The failures that no heartbeat has stored yet, with their times.
+        self._new_failures: deque[tuple[ErrorRecord, float]] = deque()
+        self._fatal: ErrorRecord | None = None
         self._troubles = troubles
         self._progress = progress
         self._pipeline = pipeline
@@ -108,6 +112,21 @@ class Heartbeat:
         """Write a heartbeat now, because the driver's state has changed."""
         self._now.set()
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether an error of this driver or of an earlier one has not been followed by progress."""
+        return self._failure.error is not None
+
+    def query_failed(self, cause: ErrorRecord) -> None:
+        """Count a failure, even if it is over by the next heartbeat. Call this before `blocker` returns it."""
+        self._new_failures.append((cause, time.time()))
+        self._now.set()
+
+    def driver_fails(self, cause: ErrorRecord) -> None:
+        """Show the error with which the driver will end, while its other queries finish their batches."""
+        self._fatal = cause
+        self._now.set()
+
     def report(self, report: Callable[[Registry], object]) -> None:
         """Queue a function that writes to the monitoring database. A background thread runs the queue in order."""
         self._reports.put(lambda: report(self._registry))
@@ -147,7 +166,9 @@ class Heartbeat:
         with self._write_lock:
             self._ended.set()
             self._log_database_errors(
-                lambda: self._write(state, [], error, is_transient=is_transient, trouble=trouble, cause=cause)
+                lambda: self._write(
+                    state, [], self._progress(), error, is_transient=is_transient, trouble=trouble, cause=cause
+                )
             )
         self._now.set()
         self._poll_due.set()
@@ -182,17 +203,19 @@ class Heartbeat:
 
     def _write_heartbeat(self) -> None:
         state, servers = self._state_and_servers()
+        # Before the troubles, so that a batch is never reported as finished without those that it has met.
+        progress = self._progress()
         troubles = self._troubles()
         error = "; ".join(text for _, text in troubles)
         trouble = troubles[0][0] if troubles else ""
         cause = (self._blocker() or ErrorRecord.from_text(error)) if trouble == Trouble.RETRYING else None
         with self._write_lock:
-            if self._ended.is_set() or self._write(state, servers, error, trouble=trouble, cause=cause):
+            if self._ended.is_set() or self._write(state, servers, progress, error, trouble=trouble, cause=cause):
                 return
             if self._registry.driver(self._pipeline) is None:
                 # The database was lost and recreated. Without this row, a second driver would be started.
                 self._begin_row()
-                self._write(state, servers)
+                self._write(state, servers, progress)
 
     def _begin_row(self) -> None:
         self._registry.driver_started(
@@ -202,25 +225,23 @@ class Heartbeat:
             deployed_at=self._deployed_at,
             agent=own_agent(),
             revision=self._revision,
+            failure=self._failure.to_json(),
         )
 
     def _write(
         self,
         state: str,
         servers: list[dict[str, Any]],
+        progress: dict[str, Any],
         error: str = "",
         *,
         is_transient: bool = False,
         trouble: str = "",
         cause: ErrorRecord | None = None,
     ) -> bool:
-        progress = {**self._progress(), "trouble": trouble, "deployed_at": self._deployed_at}
-        progressed = {facts["query"]: facts["has_progressed"] for facts in progress.get("queries", ())}
-        if cause is not None:
-            raised_by = self._process["process_started"]
-            self._failure = self._failure.with_error(_storable(cause), raised_by=raised_by, now=time.time())
-        elif state == RUNNING and self._failure.is_over(progressed):
-            self._failure = self._failure.without_error()
+        progress = {**progress, "trouble": trouble, "deployed_at": self._deployed_at}
+        progress[IS_STOPPING] = state == "stopping" and self._fatal is None
+        self._follow_failure(state, progress, cause or self._fatal)
         return self._registry.driver_seen(
             self._pipeline,
             **self._process,
@@ -231,6 +252,26 @@ class Heartbeat:
             progress=progress,
             failure=self._failure.to_json(),
         )
+
+    def _follow_failure(self, state: str, progress: dict[str, Any], cause: ErrorRecord | None) -> None:
+        process, failure = self._process["process_started"], self._failure
+        queries = facts_in(progress)
+        hangs = (ErrorRecord("", each.hang_text, each.query) for each in queries if judge(each) is Condition.HUNG)
+        cause = cause or next(hangs, None)
+        has_new = bool(self._new_failures)
+        while self._new_failures:
+            error, at = self._new_failures.popleft()
+            failure = failure.with_error(_storable(error), raised_by=process, now=at, is_new=True)
+        if cause is not None:
+            failure = failure.with_error(_storable(cause), raised_by=process, now=time.time())
+        elif state == FINISHED:
+            failure = failure.without_error()
+        # A stop also ends the retries of a batch that has not finished.
+        elif not has_new and (failure.raised_by != process or state not in ("stopping", STOPPED, "failed")):
+            progressed = {facts.query: facts.has_progressed for facts in queries}
+            if failure.is_over(progressed, is_running=state == RUNNING, has_all=progress.get(HAS_ALL_QUERIES, True)):
+                failure = failure.without_error()
+        self._failure = failure
 
     def _poll_requests(self) -> None:
         try:

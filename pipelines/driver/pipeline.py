@@ -28,6 +28,7 @@ from pipelines.backfill.requests import BackfillRequests
 from pipelines.config import names
 from pipelines.config.secrets import Secrets
 from pipelines.config.settings import AT_ONCE, Settings
+from pipelines.delivery.sql.runner import sink_summaries
 from pipelines.driver.batch_reports import BatchDone, MergedReports, batch_writer, report_window_s
 from pipelines.driver.cpu_budget import CpuBudget
 from pipelines.driver.heartbeat import Heartbeat
@@ -42,6 +43,7 @@ from pipelines.driver.services import Services
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
 from pipelines.driver.stage import BatchAborted
+from pipelines.driver.table_watch import TableWatch
 from pipelines.driver.watchdog import Watchdog
 from pipelines.engine import jit_warmup
 from pipelines.host.error_record import ErrorRecord
@@ -49,12 +51,12 @@ from pipelines.host.out_of_memory import OUT_OF_MEMORY
 from pipelines.host.processes import remove_left
 from pipelines.metastore.deploy import DeployedStage, deployed_chains, deployed_stages, require_unchanged
 from pipelines.metastore.embedded import with_short_timeout
-from pipelines.metastore.progress import Trouble
+from pipelines.metastore.progress import HAS_ALL_QUERIES, TRIED, Trouble
 from pipelines.metastore.recomputes import Recomputes
-from pipelines.metastore.registry import STOPPED, PipelineDefinition, Registry
+from pipelines.metastore.registry import PLANNED_START, STOPPED, PipelineDefinition, Registry
 from pipelines.metastore.service import Metastore
 from pipelines.metrics.traces import traces_of
-from pipelines.plan.sink import SQL_SINK
+from pipelines.plan.sink import SQL_SINK, sink_plan
 from pipelines.spark import jvm
 from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.cluster import Application
@@ -139,6 +141,7 @@ class PipelineDriver:
             progress=self._progress_report,
         )
         self._batch_rows = MergedReports(self._write_batch_row, report_window_s(settings))
+        self._tables = TableWatch(registry.engine, pipeline, settings.observe_every_s)
         self._drivers: list[QueryDriver] = []
         # In a run to the end of the input, sinks start when all results are written.
         self._last: list[QueryDriver] = []
@@ -159,6 +162,8 @@ class PipelineDriver:
         )
         self._metastore = Metastore(with_short_timeout(settings), registry.engine)
         self._log_from = 0.0
+        self._tried: frozenset[str] = frozenset()
+        self._tried_lock = threading.Lock()
         self._stop_points: dict[str, Callable[[], None]] = {}
 
     def _services(self, settings: Settings, masked: Callable[[str], str] = str) -> Services:
@@ -175,6 +180,7 @@ class PipelineDriver:
             snapshots=None if snapshots is None else Snapshots(snapshots),
             revision=self._row.revision,
             stop_points=self._stop_points,
+            tables=self._tables,
         )
 
     def request_stop(self) -> None:
@@ -263,6 +269,9 @@ class PipelineDriver:
         self._prepare()
         warm_up_in_background("store servers", self._start_servers)
         services = self._services(settings)
+        for deployed in deployed_stages(self._row):
+            if (plan := sink_plan(deployed.stage)) is not None:
+                self._tables.follow(deployed.stage.query, partial(sink_summaries, plan, settings))
         layers = self._layers = GroupCoordinator(
             self._row, settings, self._registry, until_end=self._until_end, budget=self._budget, admin=self._admin
         )
@@ -425,8 +434,12 @@ class PipelineDriver:
             driver.stopping.set()
         if self._layers is not None:
             self._layers.wake()
+        if failed is not None and self._active_queries():
+            self._attempt(partial(self._show_early, failed))
         self._await_batches(math.inf if failed is None else _DRAIN_TIMEOUT_S)
         self._batch_rows.flush()
+        if failed is None and not self._aborted.is_set():
+            self._tables.finish()
         if failed is None and not self._aborted.is_set():
             failed = self._error()
         if failed is not None:
@@ -457,6 +470,9 @@ class PipelineDriver:
             state = "fenced" if isinstance(failed, Fenced) else "failed"
             self._heartbeat.end(state, cause, is_transient=fault_of(failed) is not None, cause=record)
         return failed
+
+    def _show_early(self, failed: BaseException) -> None:
+        self._heartbeat.driver_fails(self._record(failed, lacks_memory=False))
 
     def _record(self, failed: BaseException, *, lacks_memory: bool) -> ErrorRecord:
         """The root cause of the driver's end. A Java exception can be read only while the JVM runs."""
@@ -584,6 +600,8 @@ class PipelineDriver:
         last_s = {row.query: row.seconds / row.batches for row in self._registry.newest_batches(self.name)}
         if earlier is not None and earlier.progress and earlier.progress["deployed_at"] == self._row.deployed_at:
             self._progress.inherit(earlier.progress["history"], earlier.progress.get("usual_batches", last_s))
+            if earlier.revision == self._row.revision:
+                self._tried = frozenset(earlier.progress.get(TRIED, ()))
         else:
             self._progress.inherit({query: (seconds, 0) for query, seconds in last_s.items()}, last_s)
 
@@ -628,7 +646,13 @@ class PipelineDriver:
         return []
 
     def _progress_report(self) -> dict[str, Any]:
-        return self._progress.report()
+        # Before the facts, which must include every query that has started by then.
+        has_all = self._has_all_queries()
+        return self._progress.report() | {HAS_ALL_QUERIES: has_all, TRIED: sorted(self._tried)}
+
+    def _has_all_queries(self) -> bool:
+        """Whether no further query is expected to start."""
+        return self._state == "running"
 
     def _failed_writes(self) -> list[str]:
         """The warnings about writes whose errors a script has caught."""
@@ -642,6 +666,8 @@ class PipelineDriver:
         if self._state == "running":
             # Readers find a task's server through the heartbeat.
             self._heartbeat.beat_now()
+        if cause == "start" and not self._heartbeat.is_failing:
+            cause = PLANNED_START
         self._heartbeat.report(lambda registry: registry.add_recovery(self.name, cause, opened))
 
     def _done(self, done: BatchDone) -> None:
@@ -649,8 +675,12 @@ class PipelineDriver:
         self.totals.dead_letters += done.dead_letters
         self.totals.late_records += done.late_records
         self.totals.batches += 1
+        if done.records and done.query not in self._tried:
+            with self._tried_lock:
+                self._tried |= {done.query}
         self._metrics.batch_done(done)
         self._batch_rows.add(done)
+        self._tables.changed(done.query)
 
     def _write_batch_row(self, done: BatchDone) -> None:
         self._heartbeat.report(batch_writer(self.name, self._row.deployed_at, done))

@@ -21,11 +21,14 @@ IN_USE, RELEASED, MISSED, DISPOSABLE = "in use", "released", "missed", "disposab
 
 
 class Cause(StrEnum):
-    """Why the desired state changes: by an ordinary start or stop, by `recover`, or at the end of a run."""
+    """Why the desired state changes: by an ordinary start or stop, by `recover`, at the end of a run, or for the
+    preview of an undo.
+    """
 
     COMMAND = "command"
     RECOVERY = "recovery"
     FINISH = "finish"
+    PREVIEW = "preview"
 
 
 @dataclass(frozen=True)

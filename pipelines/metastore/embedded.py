@@ -103,7 +103,7 @@ def set_desired_state(
             remove_markers(settings.home, pipeline)
     row = registry.pipeline(pipeline)
     # A stop during a rescale keeps that from starting the pipeline again.
-    has_state = row.desired == desired and not row.resumes
+    has_state = row.desired == desired and not row.resumes and not row.awaits_undo
     if has_state and _keeps_checkpoints(row, cause):
         return False
     statement = start_pipeline(pipeline, cause) if desired == RUNNING else stop_pipeline(pipeline, cause)

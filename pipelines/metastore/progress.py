@@ -13,10 +13,14 @@ from typing import Any
 from pipelines.config.settings import PROGRESS_TIMEOUT_S
 from pipelines.metastore.registry import DriverRow
 
+HEARTBEAT_STALE_S = 15.0
 LATE_S = 60.0
 RETRYING_S_MAX = 120.0
 # A field of a driver's report while it awaits the last restore points of queries with state. It changes as they advance.
 FINAL_POINTS = "final_points"
+# Its fields that say that it is stopping without an error; that no further query is expected to start; and which queries
+# have finished a batch with input under this revision.
+IS_STOPPING, HAS_ALL_QUERIES, TRIED = "is_stopping", "has_all_queries", "tried"
 
 
 class Trouble(StrEnum):
@@ -120,9 +124,14 @@ def report_of(driver: DriverRow | None) -> dict[str, Any]:
 
 
 def progress_of(driver: DriverRow | None) -> tuple[QueryProgress, ...]:
-    """The facts about each query at the driver's last heartbeat. Fields of a later release are ignored."""
+    """The facts about each query at the driver's last heartbeat."""
+    return facts_in(report_of(driver))
+
+
+def facts_in(report: dict[str, Any]) -> tuple[QueryProgress, ...]:
+    """The facts about each query in a driver's report. Fields of a later release are ignored."""
     known = {field.name for field in fields(QueryProgress)}
-    queries = report_of(driver).get("queries", ())
+    queries = report.get("queries", ())
     return tuple(QueryProgress(**{name: each[name] for name in known & each.keys()}) for each in queries)
 
 

@@ -49,6 +49,7 @@ from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.revisions import Revision, revisions_of
 from pipelines.metastore.rewinds import REWIND, UnfinishedRewind, unfinished_error
 from pipelines.metastore.validate import (
+    AWAITS_UNDO,
     DESIRED,
     PIPELINE,
     RESUMES,
@@ -61,6 +62,8 @@ from statestore.errors import Fenced
 
 __all__ = ["FINISHED", "RUNNING", "STOPPED", "BatchRow", "DriverRow", "PipelineDefinition", "RecoveryRow", "Registry"]
 FINISHED, DEAD = "finished", "dead"
+# The cause of a task's recovery at a start that follows no failure.
+PLANNED_START = "planned start"
 # The number of batch rows, and of recovery rows, to keep. The oldest are deleted a thousand at a time.
 ROWS_KEPT = 20_000
 _ROWS_GO = 1_000
@@ -78,6 +81,7 @@ class PipelineDefinition:
     `generation` counts the steps of rescales and imports (`generations.py`). While one is under way, or after it was
     killed, `next_queries` has its entries, and `resumes` says that it has stopped the pipeline. So it does for an
     unfinished `rewind` (`rewinds.py`). `checkpoints` has an entry for each query on Spark (`checkpoint_uses.py`).
+    With `awaits_undo`, it was stopped for the preview of a rewind, which starts it again once it is confirmed.
     """
 
     name: str
@@ -97,6 +101,7 @@ class PipelineDefinition:
     revisions: tuple[Revision, ...] = ()
     rewind: UnfinishedRewind | None = None
     checkpoints: Uses = field(default_factory=dict)
+    awaits_undo: bool = False
 
     def require_no_rewind(self) -> None:
         """Raise `InvalidInput` if a rewind is unfinished, so that state, offsets and sinks may not match."""
@@ -275,6 +280,7 @@ class Registry:
         deployed_at: float = 0.0,
         agent: str = "",
         revision: int | None = None,
+        failure: dict[str, Any] | None = None,
     ) -> None:
         """Record a starting driver, replacing the previous driver's row. It serves its metrics on `metrics_port`.
 
@@ -304,6 +310,7 @@ class Registry:
                     agent=agent,
                     renewals=0,
                     is_transient=False,
+                    **({} if failure is None else {"failure": failure}),
                 )
             )
             session.flush()
@@ -578,4 +585,5 @@ def definition_of(name: str, body: PipelineBody, desired: dict[str, Any] | None)
         resumes=RESUMES in desired,
         rewind=desired.get(REWIND),
         checkpoints=uses_of(body.get("script"), desired),
+        awaits_undo=AWAITS_UNDO in desired and desired.get("state") == STOPPED,
     )

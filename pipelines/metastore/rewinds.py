@@ -17,10 +17,12 @@ import time
 from typing import Any, NotRequired, TypedDict
 
 from pipelines.metastore.command import Change, put
-from pipelines.metastore.pipeline_body import revision_of
+from pipelines.metastore.pipeline_body import PipelineBody, revision_of
 from pipelines.metastore.removed_topics import without_undone_topics
+from pipelines.metastore.revisions import revisions_of
 from pipelines.metastore.statement import ADD_QUERY, BEGIN, FAIL, GENERATION, PLAN, START, RewindStep, Statement
 from pipelines.metastore.validate import (
+    AWAITS_UNDO,
     DESIRED,
     NEXT,
     PIPELINE,
@@ -78,7 +80,10 @@ def decide_rewind(pipeline: str, step: RewindStep, snapshot: Definitions) -> Acc
     if step.action == FAIL:
         failed = {name: {**each, REWIND: {**each[REWIND], "has_failed": True}} for name, each in held.items()}
         return Accepted(tuple(put(DESIRED, name, each) for name, each in failed.items()))
-    released = [put(DESIRED, name, _released(each, step.request_id)) for name, each in held.items()]
+    is_rewound = _has_changed(rewind["plan"], deployed_body(snapshot, pipeline))
+    released = [
+        put(DESIRED, name, _released(each, step.request_id, is_rewound=is_rewound)) for name, each in held.items()
+    ]
     return Accepted((*released, *_undone_topics(pipeline, rewind["plan"], snapshot)))
 
 
@@ -91,9 +96,16 @@ def _held(desired: dict[str, Any], rewind: UnfinishedRewind) -> dict[str, Any]:
     return {**desired, **resumes, "state": STOPPED, REWIND: rewind}
 
 
-def _released(desired: dict[str, Any], request_id: str) -> dict[str, Any]:
+def _has_changed(plan: dict[str, Any] | None, body: PipelineBody) -> bool:
+    """Whether the rewind has got as far as its first change, which is the revert if it has one."""
+    return plan is not None and plan.get("reverts_to") in (None, revisions_of(body)[-1].reverts_to)
+
+
+def _released(desired: dict[str, Any], request_id: str, *, is_rewound: bool) -> dict[str, Any]:
+    """A pipeline that awaits its undo stays stopped after a rejected one, because it still has the bad code."""
     kept = {name: value for name, value in desired.items() if name not in (REWIND, RESUMES)}
-    return {**kept, "state": RUNNING if desired.get(RESUMES) else STOPPED, _ENDED_BY: request_id}
+    resumes = desired.get(RESUMES) or (is_rewound and kept.pop(AWAITS_UNDO, False))
+    return {**kept, "state": RUNNING if resumes else STOPPED, _ENDED_BY: request_id}
 
 
 def _undone_topics(pipeline: str, plan: dict[str, Any] | None, snapshot: Definitions) -> list[Change]:

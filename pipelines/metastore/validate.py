@@ -27,7 +27,15 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from pipelines.config import names
-from pipelines.metastore.checkpoint_uses import CheckpointUse, after_report, after_start, after_stop, uses_of, with_uses
+from pipelines.metastore.checkpoint_uses import (
+    Cause,
+    CheckpointUse,
+    after_report,
+    after_start,
+    after_stop,
+    uses_of,
+    with_uses,
+)
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
 from pipelines.metastore.pipeline_body import (
     PipelineBody,
@@ -67,6 +75,8 @@ RUNNING, STOPPED = "running", "stopped"
 # The fields of a pipeline's definition and of its desired state that a change of generation sets.
 NEXT: Final = "next"
 RESUMES = "resumes"
+# The field that says that it was stopped for the preview of an undo, and that the rewind is to start it again.
+AWAITS_UNDO = "awaits_undo"
 
 
 class Definitions(Protocol):
@@ -413,11 +423,16 @@ def _set_desired_state(statement: Statement, body: PipelineBody, snapshot: Defin
     now = snapshot.get(DESIRED, statement.pipeline) or {}
     uses, is_scheduled = uses_of(body.get("script"), now), bool(now.get("start_schedule"))
     if statement.kind == START:
-        was_stopped = now.get("state") != RUNNING and RESUMES not in now
+        was_stopped = now.get("state") != RUNNING and RESUMES not in now and AWAITS_UNDO not in now
         state, uses = RUNNING, after_start(uses, statement.cause, was_stopped=was_stopped, is_scheduled=is_scheduled)
     else:
         state, uses = STOPPED, after_stop(uses, statement.cause, is_scheduled=is_scheduled)
-    wanted = with_uses({**{name: value for name, value in now.items() if name != RESUMES}, "state": state}, uses)
+    kept = {name: value for name, value in now.items() if name not in (RESUMES, AWAITS_UNDO)}
+    if statement.cause is Cause.PREVIEW:
+        if now.get("state") != RUNNING:
+            return Accepted(())
+        kept[AWAITS_UNDO] = True
+    wanted = with_uses({**kept, "state": state}, uses)
     return Accepted(() if wanted == now else (put(DESIRED, statement.pipeline, wanted),))
 
 

@@ -90,6 +90,12 @@ LAG_SECONDS = _gauge(
     "lag_seconds", "Age of the oldest source record that is not processed yet; 0 if there is none.", "query", "service"
 )
 LAG_OFFSETS = _gauge("lag_offsets", "Source offsets that are not processed yet.", "query", "service")
+FAILING = _gauge(
+    "pipeline_failing", "1 while a pipeline that should run is [failing](status.md), otherwise 0.", "service"
+)
+RECENT_FAILURES = _gauge(
+    "pipeline_recent_failures", "Its revision's errors, kills and failed starts in 15 minutes; 0 if stopped.", "service"
+)
 RECOMPUTE_RUNNING = _gauge(
     "recompute_running", "1 while the stream waits for a step of a backfill, otherwise 0.", "query"
 )
@@ -167,7 +173,7 @@ PARTS = {
         *(BATCH_SECONDS, COMMIT_SECONDS, LAST_COMMIT, COMMIT_PROGRESS, BATCH, EPOCH, LAG, WATERMARK, RECOMPUTE_RUNNING),
         *(QUERY_STALLED, QUERY_SILENT, TRIGGER_INTERVAL),
     ),
-    "Lag, from the API": (LAG_SECONDS, LAG_OFFSETS),
+    "Lag and health, from the API": (LAG_SECONDS, LAG_OFFSETS, FAILING, RECENT_FAILURES),
     "Store servers, tasks and stores": (
         *(SERVER_UP, TASK_RUNNING, TASK_BATCH, STORE_KEYS, STORE_BYTES, STORE_MEMORY),
         *(STORE_APPLY, STORE_STALL, DISK_FREE, DISK_SIZE),
@@ -202,7 +208,7 @@ shared Prometheus; if you scrape a fixed port instead, set that label in your sc
 Batch and recovery counters are updated as events happen. A background thread collects the other metrics every ten
 seconds, so a scrape never waits for a store server or Kafka.
 
-The [lag](lag.md) of all pipelines, including stopped ones, comes from `GET /metrics` of `rollforward serve`, which needs
+The [lag](lag.md) and health of all pipelines, including stopped ones, come from `GET /metrics` of `rollforward serve`, which needs
 the API token or the read-only token. A lag that is unknown has no series.
 """
 

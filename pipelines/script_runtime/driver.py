@@ -81,7 +81,7 @@ class ScriptDriver(PipelineDriver):
             # The lease of such a driver would expire while a store waits for the disk.
             self._servers.may_embed = False
         self._queries = Queries()
-        self._restarted = RestartedQueries(self._secrets)
+        self._restarted = RestartedQueries(self._secrets, self._heartbeat.query_failed)
         logs.mask_with(self._secrets.masked_error)
         self._folder = variables.script_folder(settings.home, self.name)
         self._host = Host(self._run_script, self._queries, self._secrets)
@@ -94,6 +94,7 @@ class ScriptDriver(PipelineDriver):
         self._queries.on_wait = self._launcher.waits
         self._launcher.backfills.is_requested = self._heartbeat.is_requested
         self._is_replaced = self._has_finished = self._was_cut_short = self._is_at_end = False
+        self._has_repeated_a_query = False
         self._start_error: RollforwardError | None = None
 
     # Starting.
@@ -204,7 +205,8 @@ class ScriptDriver(PipelineDriver):
             self._start_error = error
             raise
         earlier = before.get(query.record.name)
-        self._restarted.add(query, earlier)
+        self._restarted.follow({} if earlier is None else {query.record.name: earlier})
+        self._has_repeated_a_query |= earlier is not None and earlier.failure is None
         if self._until_end and earlier is not None and (self._was_cut_short or not earlier.records):
             # The script starts this query over and over.
             self._was_cut_short = self._is_at_end = True
@@ -218,6 +220,7 @@ class ScriptDriver(PipelineDriver):
             self._watchdog.require_jvm()
             self._servers.replace_dead()
             self._update_state()
+            self._restarted.follow(self._queries.all())
             # In this order: a query has its failure before it is inactive, and the script its error before it has ended.
             is_over = self._host.has_ended and not self._queries.active()
             if (failed := self._error(patient=not is_over)) is not None:
@@ -328,11 +331,24 @@ class ScriptDriver(PipelineDriver):
         return [query.activity for query in queries if query.isActive or query.failure or query.activity.trigger]
 
     def _troubles(self) -> list[tuple[Trouble, str]]:
-        texts = [f"the script restarts query {error.query} after {error.summary}" for error in self._restarted.errors()]
+        runs = self._queries.all()
+        texts = [
+            f"query {error.query} has failed with {error.summary}"
+            if runs[error.query].failure
+            else f"the script restarts query {error.query} after {error.summary}"
+            for error in self._restarted.errors(runs)
+        ]
         return [(Trouble.RETRYING, text) for text in texts] + super()._troubles()
 
     def _blocker(self) -> ErrorRecord | None:
-        return super()._blocker() or next(iter(self._restarted.errors()), None)
+        return super()._blocker() or next(iter(self._restarted.errors(self._queries.all())), None)
+
+    def _has_all_queries(self) -> bool:
+        """A script may start the next query when one with an end, such as `availableNow`, has finished."""
+        if self._state != "running":
+            return False
+        awaits_end = any(query.record.is_bounded for query in self._queries.active())
+        return self._has_repeated_a_query or (not awaits_end and self._host.is_waiting(_QUIET_S))
 
     def _final_troubles(self) -> list[tuple[Trouble, str]]:
         writes = [(Trouble.FAILED_WRITE, text) for text in self._failed_writes() if self._has_finished]

@@ -8,17 +8,21 @@ import json
 import os
 import shutil
 import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pyarrow as pa
 import requests
 from deltalake import write_deltalake
+from prometheus_client.parser import text_string_to_metric_families
 
 from ops.actions.dagster_reload import ask_graphql
 from tests.journeys.intervals import BACKFILL_CRON
 from tests.journeys.topics import latest, send
-from tests.journeys.user import HOME, WAIT_S
+from tests.journeys.user import HOME, WAIT_S, edit
 from tests.support.delivery.delta_reader import read_delta
 from tests.support.feed import create_topic
 from tests.support.gallery import GALLERY
@@ -43,6 +47,36 @@ def post_alert(stack, name, pipeline):
     login = {"Authorization": f"Bearer {(HOME / 'api-token').read_text().strip()}"}
     answer = requests.post(f"{stack['api_url']}/alerts", json={"alerts": [alert]}, headers=login, timeout=WAIT_S)
     assert 202 == answer.status_code, answer.text
+
+
+def alert_metrics(stack, pipeline):
+    """Whether the pipeline is failing, and whether it has failed three times, as Prometheus learns it."""
+    login = {"Authorization": f"Bearer {(HOME / 'api-token').read_text().strip()}"}
+    families = text_string_to_metric_families(
+        requests.get(f"{stack['api_url']}/metrics", headers=login, timeout=WAIT_S).text
+    )
+    values = {
+        each.name: each.value for family in families for each in family.samples if each.labels["pipeline"] == pipeline
+    }
+    return values["rollforward_pipeline_failing"], values["rollforward_pipeline_recent_failures"] >= 3
+
+
+@contextmanager
+def trickle(broker, topic):
+    """Send a record every second during the block."""
+    ended = threading.Event()
+
+    def feed():
+        while not ended.wait(1):
+            send(broker, topic, {"station": "harbour"}, key="station")
+
+    with ThreadPoolExecutor(1) as thread:
+        feeding = thread.submit(feed)
+        try:
+            yield
+        finally:
+            ended.set()
+        feeding.result()
 
 
 def sign_in(*riders):
@@ -146,6 +180,23 @@ def test_dagster_handles_a_night_on_call(user):
     expected["harbour", 0] = 3
     user.await_equal(expected, rides)
     assert "No late rows are waiting" in user.read("rollforward dead-letters bikes --late")
+
+    # A deploy with a typo turns CI red and pages, although the script catches the error and restarts its query.
+    shutil.copy(Path(__file__).with_name("on_call") / "tills.py", ".")
+    create_topic(broker, "fares", partitions=2)
+    deploy = f"rollforward deploy tills.py --pipeline tills --env BROKER={broker} --replace --wait"
+    assert user.run(f"{deploy} --json").json()["tried"] is False
+    user.run("rollforward start tills")
+    edit("tills.py", "string(value)", "string(valeu)")
+    with trickle(broker, "fares"):
+        red = user.run(deploy, code=1)
+    assert "tills.py:13 in save" in red and "rollforward rewind tills --before-revision 2 --revert" in red
+    assert '+    batch.selectExpr("string(valeu)' in user.read("rollforward diff tills")
+    user.await_equal((1, True), lambda: alert_metrics(stack, "tills"))
+    user.await_equal(1, lambda: [run["status"] for run in finished_runs(stack)].count("FAILURE"))
+    edit("tills.py", "string(valeu)", "string(value)")
+    assert user.run(f"{deploy} --json").json()["tried"] is True
+    assert (0, False) == alert_metrics(stack, "tills")
 
     assert "pipeline bikes stopped" in user.run("rollforward down --wipe")
     assert not HOME.exists()

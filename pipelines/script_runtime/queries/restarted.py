@@ -1,8 +1,11 @@
-"""Remembers why a script has restarted its queries. Such a script keeps its driver alive, even if every batch fails."""
+"""Remembers the errors of a script's queries. A script that restarts them keeps its driver alive, even if every batch fails."""
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from weakref import WeakSet
 
 from pipelines.config.secrets import Secrets
 from pipelines.host.error_record import ErrorRecord
@@ -11,25 +14,33 @@ from pipelines.spark.root_cause import record_of
 
 
 class RestartedQueries:
-    """The newest run of each query whose previous run has failed, with that error."""
+    """The last error of each query. `on_failure` is called once for each failed run."""
 
-    def __init__(self, secrets: Secrets) -> None:
+    def __init__(self, secrets: Secrets, on_failure: Callable[[ErrorRecord], None]) -> None:
         self._secrets = secrets
-        self._runs: dict[str, tuple[LiveQuery, ErrorRecord]] = {}
+        self._on_failure = on_failure
+        self._failed: dict[str, ErrorRecord] = {}
+        self._counted: WeakSet[LiveQuery] = WeakSet()
+        self._lock = threading.Lock()
 
-    def add(self, query: LiveQuery, earlier: LiveQuery | None) -> None:
-        """Record that the script has started a query, whose previous run is `earlier`."""
-        name = query.record.name
-        if earlier is not None and earlier.failure is not None:
-            error = replace(record_of(earlier.failure), query=name)
-            self._runs[name] = query, error.masked(self._secrets.masked_error).shortened()
+    def follow(self, runs: Mapping[str, LiveQuery]) -> None:
+        """Record the failures among these runs, by query. This may ask the JVM."""
+        with self._lock:
+            for name, run in runs.items():
+                if run.failure is not None and run not in self._counted:
+                    self._counted.add(run)
+                    error = replace(record_of(run.failure), query=name)
+                    error = error.masked(self._secrets.masked_error).shortened()
+                    self._on_failure(error)
+                    self._failed[name] = error
 
-    def errors(self) -> list[ErrorRecord]:
-        """The errors of the queries that have made no progress since. This never blocks."""
-        return [error for query, error in list(self._runs.values()) if _owes_progress(query)]
+    def errors(self, runs: Mapping[str, LiveQuery]) -> list[ErrorRecord]:
+        """The errors of the queries whose newest runs are these, and have made no progress since. This never blocks."""
+        return [error for name, error in list(self._failed.items()) if name in runs and _owes_progress(runs[name])]
 
 
 def _owes_progress(query: LiveQuery) -> bool:
+    if query.failure is not None:
+        return True
     activity = query.activity
-    was_stopped = not query.isActive and query.failure is None
-    return not was_stopped and activity.trigger is None and activity.finished_batch is None
+    return query.isActive and activity.trigger is None and activity.finished_batch is None

@@ -19,7 +19,7 @@ from pipelines.metastore.embedded import deploy, execute, metastore
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, deploy_job, drop_pipeline, sql_statement, start_pipeline
 from pipelines.scripts.deployment import variables
-from pipelines.scripts.deployment.bundle import FILES
+from pipelines.scripts.deployment.bundle import FILES, MAIN
 from pipelines.scripts.deployment.definition import Script
 from statestore.errors import InvalidConfig, InvalidInput, Unavailable
 from tests.integration.pipelines.scripts.test_stored_code import ARGUMENT, PLAIN, SECRET, elsewhere, readable
@@ -110,6 +110,27 @@ def test_a_repeated_or_outdated_revert_does_not_bring_the_bad_code_back(world, s
     with pytest.raises(InvalidInput, match="was changed while"):
         store_revert(settings, world.registry, outdated)
     assert 3 == store_revert(settings, world.registry, world.plan(before=2)).revision
+
+
+def test_diff_prints_the_statements_that_the_preview_only_names(world, unique):
+    world.deploy_sql(1, 2, 77)
+    shown = world.command("diff", unique).stdout.splitlines()
+    assert [f"{sign}{world.sql(least).splitlines()[-1]}" for sign, least in (("-", 2), ("+", 77))] == shown[-2:]
+    assert "price > 1;" in json.loads(world.command("diff", unique, "--from", "1", "--json").stdout)["diff"]
+    preview = "\n".join(world.plan().lines())
+    assert f"Changed from revision 2 to 3: files {unique}.sql." in preview and "price" not in preview
+
+
+def test_diff_only_names_what_may_be_a_secret(world, settings, unique):
+    for number in (1, 2):
+        contents = {MAIN: f"x = {number}\nlogin(password='hunter{number}')\n", f"{FILES}a.yaml": f"hunter{number}"}
+        options = {"spark.same": "hunter", "spark.key": f"hunter{number}"}
+        contents = {name: text.encode() for name, text in contents.items()}
+        bundle = replace(PLAIN, contents=contents, arguments=(f"hunter{number}",), options=options)
+        deploy_bundle(settings, world.registry, unique, bundle, replaces=True)
+    shown = world.command("diff", unique).stdout
+    assert "files a.yaml, job.py; options arguments, spark.key." in shown
+    assert "-x = 1" in shown and "+x = 2" in shown and "hunter" not in shown
 
 
 def test_the_plan_has_the_checks_of_a_replacement(world, settings, unique):

@@ -17,7 +17,7 @@ from ops.observability.verdict import Health, verdicts
 from ops.undo.attempt import Attempt, locked
 from ops.undo.plan import Request
 from ops.undo.reach import reach_of
-from ops.undo.rewind import abandon, preview, rewind
+from ops.undo.rewind import abandon, preview, rewind, stop_for_preview
 from pipelines.admin.reset import EARLIEST, Target
 from pipelines.metastore.embedded import deploy, execute, metastore, require_current, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
@@ -85,6 +85,30 @@ class Shop(ScriptWorld):
 def shop(settings, unique, tmp_path):
     with closing(Shop(settings, unique, tmp_path / "project")) as made:
         yield made
+
+
+def test_a_stop_for_the_preview_outlasts_a_kill_and_a_rejection_until_the_undo(shop, tmp_path):
+    settings, registry, name = shop.target
+    stop = partial(stop_for_preview, *shop.target, UNDO, lambda *_: None)
+    shop.run_with_a_bug()
+    stop()
+    assert not shop.row.awaits_undo, "a pipeline that was stopped before stays so"
+    for desired in (STOPPED, RUNNING):
+        set_desired_state(name, RUNNING, settings, registry)
+        stop()
+        set_desired_state(name, desired, settings, registry)
+        assert (desired, False) == (shop.row.desired, shop.row.awaits_undo)
+
+    with killed_at(tmp_path, "rewind.held-for-preview"):
+        stop()
+    with pytest.raises(InvalidInput, match="would come twice"):
+        rewind(*shop.target, replace(UNDO, allow_repeats=False))
+    verdict = verdicts(settings, registry)[name]
+    assert (STOPPED, Health.WARNING, "Stopped for an undo") == (shop.row.desired, verdict.health, verdict.headline)
+
+    assert rewind(*shop.target, UNDO).pid
+    await_("the total without the bug", lambda: shop.total() == 28)
+    assert (RUNNING, False) == (shop.row.desired, shop.row.awaits_undo)
 
 
 def test_nothing_starts_or_changes_a_pipeline_until_its_rewind_ends(shop, tmp_path):

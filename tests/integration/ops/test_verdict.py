@@ -78,26 +78,29 @@ def test_a_driver_that_keeps_failing_is_failing_between_its_failures_too(world, 
 
     def restart(cause):
         number = world.claim_restart("sales", cause)
-        world.driver_row("sales", living_driver, state="starting")
+        world.next_driver("sales", living_driver, state="starting")
         return number
 
-    restarts.end(restart("driver 7 died"))
-    assert ("warning", "Starting", "The driver is starting.") == judged(world)
+    world.dead_driver("sales")
+    first = restart("driver 7 died")
+    assert ("failing", "Failing", "Driver 7 died (restart 1 is in progress)") == judged(world)
+    restarts.end(first)
     world.dead_driver("sales", state="failed", error="the script failed error=`NameError: x`")
     assert ("failing", "Failing", "The script failed: NameError: x") == judged(world)
     second = restart("driver 8 failed: the script failed error=`NameError: x`")
     assert ("failing", "Failing", "The script failed: NameError: x (restart 2 is in progress)") == judged(world)
     restarts.end(second)
-    world.dead_driver("sales", state="stopped")
-    world.driver_row("sales", living_driver, state="starting")
-    assert "warning" == judged(world)[0], "a start by hand is not one of the restarts"
+    world.next_driver("sales", living_driver)
+    assert ("failing", "Failing", "The script failed: NameError: x (no batch has finished since)") == judged(world)
 
 
 @pytest.mark.parametrize("fault", [Fault.AUTHORIZATION, Fault.UNREACHABLE])
 def test_the_first_restart_keeps_naming_a_fault_of_kafka(world, living_driver, fault):
     world.deploy("sales")
-    world.claim_restart("sales", f"driver 7 failed: {kafka_error(fault, 'commit_transaction')}")
-    world.driver_row("sales", living_driver, state="recovering")
+    error = str(kafka_error(fault, "commit_transaction"))
+    world.dead_driver("sales", state="failed", error=error)
+    world.claim_restart("sales", f"driver 7 failed: {error}")
+    world.next_driver("sales", living_driver, state="recovering")
     health, _, cause = judged(world)
     assert "failing" == health
     assert cause.lower().startswith(MESSAGES[fault].lower()) and cause.endswith("(restart 1 is in progress)")
@@ -279,16 +282,20 @@ def test_a_start_that_fails_before_it_has_a_driver_shows_its_error(world):
     assert ("failing", "Failing", "No Java was found") == judged(world)
 
 
-def test_after_several_failures_a_running_driver_is_green_only_once_it_commits(world, living_driver, monkeypatch):
+def test_a_crash_loop_is_one_event_of_the_job_asset_and_a_failed_check(world, instance, living_driver, monkeypatch):
+    monkeypatch.setattr(live, "LAG_EVERY_S", 0)
     world.deploy("sales")
-    monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: {"sales": lag.PipelineLag(offsets=5)})
-    for _ in range(2):
-        number = world.claim_restart("sales", "driver 7 died", "agent a")
-        world.driver_row("sales", living_driver)
-        Restarts(world.registry.engine).end(number)
-    assert ("failing", "Failing", "Driver 7 died (no batch has finished since restart 2)") == judged(world)
-    world.registry.add_batch(batch_row("sales", "cities", 0, finished_at=time.time()))
-    assert "ok" == judged(world)[0]
+    job, events = dg.AssetKey(["sales", "job"]), []
+    for offsets in range(3):
+        found = {"sales": lag.PipelineLag(offsets=offsets)}
+        monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_, found=found: found)
+        world.dead_driver("sales", state="failed", error="the script failed")
+        events += report(live.observe_pipelines, instance)
+        world.claim_restart("sales", "driver 7 failed: the script failed")
+        world.next_driver("sales", living_driver)
+        events += report(live.observe_pipelines, instance)
+        assert not shown_check(instance, job, "running").passed
+    assert 1 == sum(isinstance(each, dg.AssetMaterialization) and each.asset_key == job for each in events)
 
 
 @pytest.mark.parametrize("state", ["starting", "recovering", "running"])

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ops.dagster.health import VERIFY_JOB
+from pipelines.metastore.stored_failure import INCIDENT_S
 
 RUNS = "{ runsOrError { ... on Runs { results { runId jobName status creationTime endTime } } } }"
 RED = ("FAILURE", "CANCELED")
@@ -40,5 +41,15 @@ class Outage:
 
 
 def unexpected(runs: Sequence[dict[str, Any]], outages: Sequence[Outage]) -> list[dict[str, Any]]:
-    """The failed runs that no fault explains."""
-    return [run for run in runs if run["status"] in RED and not any(outage.explains(run) for outage in outages)]
+    """The failed runs that no fault explains. Repeated faults are an incident, which fails one recovery run an hour."""
+    found, reported_at = [], 0.0
+    for run in sorted(runs, key=lambda run: run["creationTime"]):
+        if run["status"] not in RED or any(outage.explains(run) for outage in outages):
+            continue
+        ended_at = run["endTime"] or 0.0
+        faults = sum(ended_at - INCIDENT_S <= outage.began <= ended_at for outage in outages)
+        if run["jobName"] == _RECOVER and faults > 1 and ended_at >= reported_at + INCIDENT_S:
+            reported_at = ended_at
+        else:
+            found.append(run)
+    return found

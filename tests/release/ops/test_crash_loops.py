@@ -10,7 +10,7 @@ from docs.tools.dagster_pages import browser_page
 from ops.demo.runs import all_runs
 from ops.drivers.restarts import RestartRow, Restarts
 from pipelines.config.settings import Settings
-from pipelines.metastore.registry import Registry
+from pipelines.metastore.registry import DriverRow, Registry
 from tests.release.ops.test_component_recovery import project
 from tests.support.agent import AgentWorld
 from tests.support.databases import Postgres
@@ -134,6 +134,14 @@ def test_a_sink_outage_of_twenty_attempts_heals_unattended_and_is_one_incident(s
         script.send("during")
         run_until("twenty attempts", lambda: attempts(agent.registry, unique) > 20)
         sink.start()
+        run_until("the batch", lambda: agent.registry.records(unique) == 2)
+        script.command("stop", unique)
+        # The incident ends an hour after its last error.
+        with agent.registry.engine.begin() as connection:
+            stored = agent.registry.driver(unique).failure
+            connection.execute(
+                update(DriverRow).values(failure={**stored, "times": [at - 3600 for at in stored["times"]]})
+            )
         run_until("the end of the incident", lambda: None in runs)
         assert [("before",), ("during",)] == sink.sql("SELECT word FROM words ORDER BY word")
         [text, _] = runs

@@ -26,6 +26,7 @@ from ops.drivers.supervision import Decision
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import metastore
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, Registry
+from pipelines.metastore.stored_failure import inherited
 from pipelines.plan import query_to_json
 from pipelines.sql import parse_pipeline
 from tests.support.batches import batch_row
@@ -114,11 +115,12 @@ class World:
         servers=(),
         age_s: float = 0.0,
         progress=None,
+        failure=None,
     ) -> None:
         """Write a driver row for the given process. The row may claim that it runs on another machine."""
         self.log.desire(pipeline, RUNNING)
         created, host = process.create_time(), host or socket.gethostname()
-        self.registry.driver_started(pipeline, pid=process.pid, process_started=created, host=host)
+        self.registry.driver_started(pipeline, pid=process.pid, process_started=created, host=host, failure=failure)
         self.registry.driver_seen(
             pipeline,
             pid=process.pid,
@@ -133,6 +135,12 @@ class World:
             earlier = update(DriverRow).values(started_at=DriverRow.started_at - age_s)
             with self.registry.engine.begin() as connection:
                 connection.execute(earlier.where(DriverRow.pipeline == pipeline))
+
+    def next_driver(self, pipeline, process, **fields):
+        """Write the row of a driver that has taken over its predecessor's failures, and has made no progress."""
+        deployed_at = self.registry.pipeline(pipeline).deployed_at
+        failure = inherited(self.registry.driver(pipeline), deployed_at=deployed_at, revision=None, now=time.time())
+        self.driver_row(pipeline, process, failure=failure.to_json(), **fields)
 
     def dead_driver(self, pipeline: str, *, state: str = "running", error: str = "") -> int:
         """Record a driver that ran and was killed. Returns its pid."""

@@ -1,6 +1,7 @@
 """A recovery run succeeds only after progress, and a crash loop is one incident. Rows stand in for the drivers."""
 
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import dagster as dg
@@ -207,3 +208,56 @@ def test_no_run_succeeds_while_the_status_says_that_the_driver_is_retrying(loop)
     assert [] == loop.runs()
     loop.steady()
     assert [None] == loop.runs()
+
+
+def failed_before(loop, *ages_s, are_kills=False, error=None):
+    """Let the driver know of failures of these ages. With an `error`, the last one is not over."""
+    times = tuple(time.time() - age_s for age_s in ages_s)
+    stored = StoredFailure(loop.world.registry.pipeline("sales").deployed_at, None, times=times)
+    stored = replace(stored, kills=times if are_kills else (), error=error, since=error and times[-1])
+    loop.change(DriverRow, failure=stored.to_json())
+
+
+@pytest.mark.parametrize(
+    ("ages_s", "are_kills", "fails"),
+    [((4000, 1), False, False), ((600, 1), False, True), ((600, 1), True, False), ((900, 600, 1), True, True)],
+)
+def test_a_second_error_or_a_third_kill_in_an_hour_fails_its_run(loop, ages_s, are_kills, fails):
+    loop.restart()
+    loop.steady()
+    failed_before(loop, *ages_s, are_kills=are_kills)
+    [text] = loop.runs()
+    assert fails == ("keeps failing" in (text or ""))
+
+
+def test_errors_minutes_apart_are_one_incident_until_an_hour_has_had_none(loop):
+    def crash_and_recover(*ages_s):
+        loop.restart()
+        loop.steady()
+        failed_before(loop, *ages_s)
+        return [*map(bool, loop.runs())]
+
+    assert ([True], []) == (crash_and_recover(600, 1), crash_and_recover(600, 300, 0))
+    loop.an_hour_later()
+    assert [True] == crash_and_recover(3900, 0)
+    failed_before(loop, 3601)
+    assert ([None], []) == (loop.runs(), loop.runs())
+
+
+def test_a_script_that_restarts_its_own_query_gets_one_failed_run(loop):
+    error = ErrorRecord("KeyError", "'amount'", "q0")
+    loop.driver(DONE, error="the script restarts query q0", age_s=STEADY_S)
+    failed_before(loop, 5, error=error)
+    assert [] == loop.runs()
+    failed_before(loop, 61, error=error)
+    [text] = loop.runs()
+    assert "KeyError: 'amount'" in text
+    assert [] == loop.runs()
+
+
+def test_so_does_one_whose_query_finishes_a_batch_between_its_errors(loop):
+    loop.steady()
+    failed_before(loop, 30, 20, 10)
+    [text] = loop.runs()
+    assert "3 times in the last hour" in text
+    assert [] == loop.runs()

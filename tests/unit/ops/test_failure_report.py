@@ -17,7 +17,6 @@ from ops.observability.verdict import Health, State, Verdict, letters_cause, ver
 from ops.scripts.deploy import _is_healthy
 from pipelines.config.secrets import Secrets
 from pipelines.delivery.base import sink_failed
-from pipelines.driver.heartbeat import Heartbeat
 from pipelines.host.error_record import ErrorRecord, Frame
 from pipelines.metastore.command import put
 from pipelines.metastore.projection import Snapshot
@@ -28,36 +27,13 @@ from pipelines.spark.root_cause import record_of
 from pipelines.tables.batch import Delivery
 from statestore.errors import Unavailable
 from tests.support.ops.dagster_world import living_driver, world
+from tests.support.ops.heartbeats import start
 from tests.support.ops.status_views import page_html, views
 from tests.support.waiting import await_
 
-__all__ = ["living_driver", "world"]
+__all__ = ["living_driver", "start", "world"]
 TYPO = ErrorRecord("NameError", "no `amount`", "hourly", frames=(Frame("/jobs/shop.py", 10, "save", "print(amount)"),))
 TWO_PM = 14 * 3600.0
-
-
-@pytest.fixture
-def start(world):
-    """Starts the heartbeat of a running driver. `progressed` has each query's `has_progressed`."""
-    world.deploy("shop", desired="running")
-    started = []
-
-    def start(progressed, revision=2):
-        heartbeat = Heartbeat(
-            *("shop", world.registry, lambda: ("running", []), lambda: None),
-            deployed_at=world.registry.pipeline("shop").deployed_at,
-            revision=revision,
-            progress=lambda: {"queries": [{"query": name, "has_progressed": has} for name, has in progressed.items()]},
-        )
-        started.append(heartbeat)
-        heartbeat.start(metrics_port=None)
-        heartbeat.beat_now()
-        await_("a heartbeat", lambda: world.registry.driver("shop").state == "running")
-        return heartbeat
-
-    yield start
-    for heartbeat in started:
-        heartbeat.end("stopped", "")
 
 
 def verdict_of(world):
@@ -122,13 +98,6 @@ def test_a_failure_that_began_with_a_revision_names_the_revert(world, start):
     assert all(f"revision {each.number}       {each.time_text}  SQL" in listed for each in row.revisions)
     later = Failure(replace(TYPO, revision=2), TWO_PM + 86_400, TWO_PM)
     assert later == with_way_back(later, row)
-
-
-def test_a_new_revision_does_not_inherit_the_error(world, start):
-    start({}).end("failed", "any words", cause=TYPO)
-    world.claim_restart("shop", "driver 7 failed: any words")
-    start({"hourly": False}, revision=3)
-    assert verdict_of(world).failure is None
 
 
 def test_a_kill_for_memory_is_not_blamed_on_an_earlier_error(world, start):

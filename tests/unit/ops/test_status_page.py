@@ -149,6 +149,13 @@ def test_a_recovery_of_several_tasks_is_one_mark_on_each_chart_and_a_first_start
     assert 2 == found.text.count("Tasks recovered in 2.5 s at ")
 
 
+def test_a_planned_start_is_marked_only_if_it_had_to_restore_a_store(world):
+    world.deploy("sales")
+    for way, marks in (("nothing", 0), ("snapshot", 1)):
+        world.registry.add_recovery("sales", "planned start", {"batch": 3, "seconds": 1, "way": way})
+        assert marks == len(history_of(world, Window(time.time(), 5), "sales").recoveries)
+
+
 def test_a_pipeline_without_tasks_has_its_restarts_marked(world):
     world.log.define("script", desired="running")
     restarts = Restarts(world.registry.engine)

@@ -40,7 +40,9 @@ CALM = {
     'up{job="rollforward",pipeline="sales"}': "1x60",
     SUPERVISING: "1x60",
 }
+FAILING, FAILURES = (f'rollforward_pipeline_{name}{{pipeline="sales"}}' for name in ("failing", "recent_failures"))
 TROUBLE = {
+    "RollforwardPipelineFailing": {FAILING: "1x60"},
     "RollforwardMaintenanceFailing": {'rollforward_agent_maintenance_failing{agent="a"}': "1x60"},
     "RollforwardAgentNotSupervising": {SUPERVISING: "0x60"},
     "RollforwardDriverDown": {'up{job="rollforward",pipeline="sales"}': "0x60"},
@@ -188,10 +190,29 @@ def test_dead_letters_before_a_drivers_first_scrape_fire_the_alert(fetched, lett
     assert 0 == done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("failing", "failures", "minutes", "fires"),
+    [
+        ("0x9 1x50", "1x60", 14, False),
+        ("0x9 1x50", "1x60", 15, True),
+        ("_x9 1x50", "1x60", 12, False),
+        ("1x9 0 1x50", "2x60", 13, False),
+        ("1x9 0x50", "0x60", 10, False),
+        ("0x60", "2x9 3x50", 10, True),
+    ],
+    ids=["four minutes", "five minutes", "a new server", "a batch in between", "stopped", "three failures"],
+)
+def test_a_pipeline_pages_after_five_failing_minutes_or_three_failures(fetched, failing, failures, minutes, fires):
+    series = CALM | {FAILING: failing, FAILURES: failures}
+    done = firing_after(minutes, series, {"RollforwardPipelineFailing"} if fires else set())
+    assert 0 == done.returncode, done.stdout + done.stderr
+
+
 def test_every_alert_has_a_test_a_route_and_a_runbook() -> None:
     assert set(TROUBLE) == set(rules()) == {route.match["alertname"] for route in ROUTES}
     for name, rule in rules().items():
-        assert f"docs/runbooks/{name}.md" == rule["annotations"]["runbook_url"]
+        assert rule["annotations"]["runbook_url"].endswith(f"}}}}docs/runbooks/{name}.md")
         assert rule["labels"]["severity"] in ("page", "ticket")
 
 
