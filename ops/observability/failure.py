@@ -11,10 +11,11 @@ from ops.drivers.driver_status import PipelineStatus
 from ops.drivers.restarts import RestartRow
 from ops.drivers.supervision import NextAttempt, next_attempt
 from pipelines.host.error_record import ErrorRecord
-from pipelines.host.next_steps import next_step
+from pipelines.host.next_steps import may_be_code, next_step
 from pipelines.metastore.registry import DriverRow, PipelineDefinition
 from pipelines.metastore.revisions import with_revert_step
 from pipelines.metastore.stored_failure import StoredFailure, own_error
+from statestore.errors import fault_in
 
 _FAILED_DRIVER = re.compile(r"^driver \d+ failed: ")
 # A failure this soon after the start of a revision is said to have begun with it.
@@ -29,6 +30,7 @@ class Failure:
     attempt: the number of the restart that is in progress.
     following: the restart that a supervisor will make next.
     is_given_up: `restart_attempts_max` allows no other.
+    may_be_code: the revision's code can be the cause, so that an undo may help.
     """
 
     error: ErrorRecord
@@ -37,6 +39,7 @@ class Failure:
     attempt: int | None = None
     following: NextAttempt | None = None
     is_given_up: bool = False
+    may_be_code: bool = True
 
     @property
     def began_with_revision(self) -> bool:
@@ -75,7 +78,12 @@ def driver_failure(
     error = replace(error, hint=next_step(error, seen.pipeline))
     first_seen = attempts[0].detected_at if attempts else None if seen.alive else driver.heartbeat_at
     since = stored.since if stored and stored.since else first_seen
-    failure = Failure(error, since, stored.revision_at if stored else None)
+    fault = fault_in(seen.error or seen.needs_recovery or (attempts[-1].cause if attempts else ""))
+    # The end of this driver has no restart yet, unless one is in progress.
+    ends = len(attempts) + bool(seen.needs_recovery and all(each.ended_at is not None for each in attempts))
+    is_code = may_be_code(error, fault, has_repeated=ends > 1)
+    revision_at = stored.revision_at if stored and stored.revision == error.revision else None
+    failure = Failure(error, since, revision_at, may_be_code=is_code)
     if attempts and (attempts[-1].ended_at is None or not seen.needs_recovery):
         return replace(failure, attempt=attempts[-1].attempt)
     if not seen.needs_recovery:
@@ -87,9 +95,9 @@ def driver_failure(
 
 
 def with_way_back(failure: Failure, row: PipelineDefinition) -> Failure:
-    """The failure with a revert as a further next step, if it began with the deployed code."""
+    """The failure with a revert as a further next step, if it began with the deployed code, and that can be its cause."""
     error = failure.error
-    if not failure.began_with_revision or error.revision != row.revisions[-1].number:
+    if not (failure.began_with_revision and failure.may_be_code) or error.revision != row.revisions[-1].number:
         return failure
     return replace(failure, error=replace(error, hint=with_revert_step(error.hint, row.name, row.revisions)))
 
@@ -99,6 +107,9 @@ def _error(
 ) -> ErrorRecord:
     if seen.error and (own := own_error(driver, stored)):
         return own
+    if stored is not None and stored.error is not None and driver.heartbeat_at in stored.kills:
+        # In the words that its successor will have.
+        return stored.error
     if seen.needs_recovery:
         return replace(ErrorRecord.from_text(_FAILED_DRIVER.sub("", seen.needs_recovery)), revision=driver.revision)
     if stored is not None and stored.error is not None:

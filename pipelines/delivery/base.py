@@ -32,11 +32,13 @@ class Sink(Protocol):
 def sink_failed(error: BaseException, delivery: Delivery, secrets: Iterable[str] = ()) -> SinkFailed:
     """Wrap a sink's error in the `SinkFailed` to raise, without secrets."""
     # Most users of this module need no PySpark.
-    from pipelines.spark.root_cause import explained, record_of
+    from pipelines.spark.root_cause import before_conversion, explained, record_of
 
     secrets = tuple(secrets)
     if isinstance(error, SinkFailed):
         failed = SinkFailed(error.message, hint=error.hint, **{**error.fields, "batch": delivery.batch_id})
     else:
-        failed = SinkFailed("the sink failed", batch=delivery.batch_id, cause=error_text(error, secrets))
+        failed = SinkFailed(
+            "the sink failed", batch=delivery.batch_id, cause=error_text(before_conversion(error), secrets)
+        )
     return explained(failed, record_of(error).masked(lambda text: without_secrets(text, secrets)))

@@ -8,6 +8,10 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import PurePath
 from typing import Any, Self
 
+# The details that have an outer exception's message, and Spark's error condition if neither message names it.
+WHILE, CONDITION = "while", "condition"
+# A message of Spark's begins with its error condition.
+NAMED_CONDITION = re.compile(r"\[([A-Z][A-Z0-9_.]*)\] ")
 _CHARS_MAX = 1_000
 _FRAMES_MAX = 12
 # The fields of a `RollforwardError` that quote its cause.
@@ -60,6 +64,12 @@ class ErrorRecord:
     def summary(self) -> str:
         """The kind and the message, on one line."""
         return " ".join(": ".join(filter(None, (self.kind, self.message))).split())
+
+    @property
+    def condition(self) -> str:
+        """The innermost of Spark's error conditions, as in `FAILED_READ_FILE.FILE_NOT_EXIST`."""
+        named = NAMED_CONDITION.match(self.message) or NAMED_CONDITION.search(self.details.get(WHILE, ""))
+        return self.details.get(CONDITION, named[1] if named else "")
 
     @property
     def place(self) -> str:

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from pyspark.errors.exceptions.captured import CapturedException
 
-from pipelines.host.error_record import ErrorRecord
+from pipelines.host.error_record import CONDITION, NAMED_CONDITION, WHILE, ErrorRecord
 from pipelines.spark.errors import JavaError
 from pipelines.spark.user_frames import user_frames
 from statestore.errors import RollforwardError, text_of
@@ -24,6 +24,11 @@ _DETAILS = re.compile(r"\n\s+at \S+\(|\n+JVM stacktrace:|\n+Driver stacktrace:|\
 _CLASS = re.compile(r"(?:[^\n]*\n: )?((?:[\w$<>]+\.)*)(_?[A-Z][\w$]*|(?<=\.)\w+)(?:: |:?$|:?\n)")
 # Spark ends a message with its code, and may underline a piece of the query below that.
 _SQL_STATE = re.compile(r"\s+SQLSTATE: \w{5}(\n== .*)?$", re.DOTALL)
+# An exception's first line in a Java stack trace, or its message alone.
+_CONDITION = re.compile(rf"^(?:Caused by: |: )?(?:[\w.$]+: )?{NAMED_CONDITION.pattern}", re.MULTILINE)
+# These only say where the error was passed on.
+_WRAPPING_CONDITIONS = ("STREAM_FAILED", "FOREACH_BATCH_USER_FUNCTION_ERROR", "FOREACH_USER_FUNCTION_ERROR")
+_WHILE_HANDLING = "\nDuring handling of the above exception, another exception occurred:\n"
 _RECORD = "_error_record"
 _Error = TypeVar("_Error", bound=BaseException)
 
@@ -46,8 +51,10 @@ def record_of(error: BaseException) -> ErrorRecord:
         return ErrorRecord(kind, text_of(error).strip(), frames=user_frames(error))
     chain = _chain(error)
     frames = user_frames(error, map(_message, chain))
-    root = _SQL_STATE.sub("", _root_cause(_message(chain[-1])))
-    details = {"while": context} if (context := _context(chain, root)) and not frames else {}
+    root = _SQL_STATE.sub("", _root_cause(_last_text(chain)))
+    details = {WHILE: context} if (context := _context(chain, root)) and not frames else {}
+    if (condition := _condition(chain)) and f"[{condition}]" not in root + details.get(WHILE, ""):
+        details[CONDITION] = condition
     named = _CLASS.match(root)
     if named is None:
         return ErrorRecord(type(chain[-1]).__name__, root, frames=frames, details=details)
@@ -62,9 +69,20 @@ def summary(error: BaseException) -> str:
     if not isinstance(error, CapturedException | JavaError):
         return f"{type(error).__name__}: {text_of(error)}".strip()
     chain = _chain(error)
-    root = _root_cause(_message(chain[-1])) or type(chain[-1]).__name__
+    root = _root_cause(_last_text(chain)) or type(chain[-1]).__name__
     context = _context(chain, root)
     return f"{root} (while: {context})" if context else root
+
+
+def before_conversion(error: BaseException) -> BaseException:
+    """The Java exception that PySpark has failed to convert, or else the error itself.
+
+    PySpark fails with an internal error if it does not know an exception's condition, such as one of Delta's.
+    """
+    handled = error.__context__
+    if isinstance(error, JavaError) and isinstance(handled, JavaError) and _is_internal(text_of(error)):
+        return handled
+    return error
 
 
 def _chain(error: BaseException) -> list[BaseException]:
@@ -72,6 +90,35 @@ def _chain(error: BaseException) -> list[BaseException]:
     while (cause := getattr(chain[-1], "_cause", None)) is not None:
         chain.append(cause)
     return chain
+
+
+def _last_text(chain: list[BaseException]) -> str:
+    """The text of the innermost exception. It applies `before_conversion` also to a traceback that has crossed the JVM."""
+    text = _message(before_conversion(chain[-1]))
+    handled = text.rpartition(_WHILE_HANDLING)[0]
+    return handled if _is_internal(text) and _conditions(_last_exception(handled)) else text
+
+
+def _is_internal(text: str) -> bool:
+    return _conditions(_last_exception(text))[-1:] == ["INTERNAL_ERROR"]
+
+
+def _condition(chain: list[BaseException]) -> str:
+    """The innermost error condition. Those around a Python traceback say nothing about its exception."""
+    text = _last_text(chain)
+    outer = [] if _LAST_FRAME.match(text) else [_message(each).partition("\n")[0] for each in chain[:-1]]
+    found = _conditions("\n".join([*outer, _last_exception(text)]))
+    return found[-1] if found else ""
+
+
+def _conditions(text: str) -> list[str]:
+    return [each for each in _CONDITION.findall(text) if each not in _WRAPPING_CONDITIONS]
+
+
+def _last_exception(text: str) -> str:
+    """The text after any Python traceback."""
+    found = _LAST_FRAME.match(text)
+    return text[found.end() :] if found else text
 
 
 def _context(chain: list[BaseException], root: str) -> str:

@@ -1,4 +1,4 @@
-"""Finds the user's own lines in a traceback: those outside Python, installed packages, Spark and Rollforward."""
+"""Finds the user's own lines in a traceback: those outside Python, packages, Spark and Rollforward."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from pipelines.host.error_record import Frame
 
 _OURS = tuple(f"{Path(__file__).parents[2] / package}/" for package in ("ops", "pipelines", "statestore"))
 _LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3[\d.]*/|(^|/)(pyspark|py4j[^/]*)\.zip/|^<|\.p(yx|xi)$")
+# Packages that are imported from their archive. A wheel of `--py-files` is stored with a second suffix.
+_PACKAGE_ARCHIVE = re.compile(r"\.(whl\.zip|egg|jar)/")
 _FRAME = re.compile(r'^[ |]+File "([^"\n]+)", line (\d{1,9}), in (.+)$', re.MULTILINE)
 
 
@@ -24,7 +26,7 @@ def user_frames(error: BaseException, texts: Iterable[str] = ()) -> tuple[Frame,
         Frame(file, line, name, _source(file, line))
         # Spark quotes a traceback several times.
         for file, line, name in dict.fromkeys(found)
-        if not file.startswith(_OURS) and not _LIBRARY.search(file)
+        if not file.startswith(_OURS) and not _LIBRARY.search(file) and not _PACKAGE_ARCHIVE.search(file)
     )
 
 

@@ -24,6 +24,7 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.deployment.definition import HARMLESS_SINKS, QueryRecord
 from pipelines.spark.arrow_frames import frame_of
 from pipelines.spark.frames import cloned
+from pipelines.spark.root_cause import before_conversion
 from pipelines.tables.open import has_session_transaction
 from pipelines.tables.writes.base import Write
 from statestore.errors import Unavailable
@@ -101,7 +102,9 @@ class BatchFunction:
         except Exception as error:
             self._require_accepted()
             if not self._targets.withheld:
-                raise Unavailable("the query's function failed", cause=error_text(error, self._secrets)) from None
+                raise Unavailable(
+                    "the query's function failed", cause=error_text(before_conversion(error), self._secrets)
+                ) from None
         self._require_accepted()
         for target, cause in outcomes.by_target().items():
             if cause and not self._targets.withheld:

@@ -23,6 +23,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from pipelines.driver.progress import Activity
 from pipelines.scripts.deployment.definition import QueryRecord
+from pipelines.spark.root_cause import explained, record_of
 
 log = structlog.get_logger()
 _TIMEOUT_MIN_S = 0.001
@@ -176,7 +177,9 @@ class LiveQuery(StreamingQuery):
 
     def raise_failure(self) -> None:
         """Raise the query's error, if it failed."""
-        if (error := self.exception()) is not None:
+        if self.failure is not None and (error := self.exception()) is not None:
+            # Raising adds the line at which the script waits, which is not where the query has failed.
+            explained(self.failure, record_of(self.failure))
             raise error from self.failure
 
     def _terminate(self, failure: BaseException | None = None, message: str = "", condition: str | None = None) -> None:

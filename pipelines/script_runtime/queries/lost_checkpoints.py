@@ -55,6 +55,10 @@ _WAIT_S = 10.0
 _Found = TypeVar("_Found")
 
 
+class CheckpointUnusable(InvalidInput):
+    """A query's checkpoint is gone or damaged, and the start cannot rebuild it."""
+
+
 class LostCheckpoints:
     """Watches the checkpoints of a script's queries on Spark during one run. Create it before the script runs."""
 
@@ -149,7 +153,7 @@ class LostCheckpoints:
         self._reports.put(partial(self._registry.add_recovery, self._row.name, "start", plan))
         return None
 
-    def _missed(self, planned: PlannedQuery, folder: Folder, message: str, inexact: str) -> InvalidInput:
+    def _missed(self, planned: PlannedQuery, folder: Folder, message: str, inexact: str) -> CheckpointUnusable:
         """Record that the query lacks its checkpoint, and return the error that says how to go on."""
         name, verdict, rewind = planned.record.name, planned.record.verdict, self._rewind_command(planned.record)
         self._report(name, replace(self._use(name), state=MISSED, location=_hashed(folder.url())))
@@ -164,7 +168,7 @@ class LostCheckpoints:
             f"or, to accept a new start, deploy with `--replace --start-fresh {name}`",
         )
         fields = {"not_rebuilt_because": inexact} if inexact else {}
-        return InvalidInput(message, query=name, location=self._shown(folder), **fields, hint="; ".join(ways))
+        return CheckpointUnusable(message, query=name, location=self._shown(folder), **fields, hint="; ".join(ways))
 
     def keeps(self, query: str) -> bool:
         """After `check`: whether the script keeps the query's checkpoint for its next run, as far as is known."""

@@ -6,21 +6,17 @@ The queries share the test's JVM, so the test writes the heartbeat. `test_bad_de
 import linecache
 import os
 import socket
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import psycopg2
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.config.secrets import Secrets
-from pipelines.driver.heartbeat import Heartbeat
 from pipelines.metastore.embedded import set_desired_state
-from pipelines.metastore.progress import Trouble
-from pipelines.script_runtime.hosting.failures import query_failure
 from pipelines.script_runtime.queries.running import EngineQuery
-from pipelines.spark.root_cause import record_of
 from statestore.kafka.admin import Admin
 from tests.support.delivery.fixtures import postgres
+from tests.support.ops.failed_query import reporting
 from tests.support.ops.status_views import page_html, views
 from tests.support.script_driver import ScriptPipeline
 from tests.support.waiting import await_
@@ -59,29 +55,6 @@ def fails(request, settings, unique, script_spark, tmp_path):
         set_desired_state(unique, "running", settings, pipeline.registry)
         pipeline.send("a")
         yield run
-
-
-@contextmanager
-def reporting(pipeline, query):
-    """Write the row of a driver that has ended with the query's error, or that is retrying the query."""
-    registry, name = pipeline.registry, pipeline.name
-    handler = None if query.failure else query.query_driver.failures
-    heartbeat = Heartbeat(
-        *(name, registry, lambda: ("running", []), lambda: None),
-        deployed_at=registry.pipeline(name).deployed_at,
-        troubles=lambda: [(Trouble.RETRYING, handler.waiting_for)] if handler else [],
-        blocker=lambda: handler.error,
-    )
-    heartbeat.start(metrics_port=None)
-    heartbeat.beat_now()
-    if handler is None:
-        error = query_failure(query.failure, "hourly", Secrets())
-        heartbeat.end("failed", str(error), cause=record_of(error))
-    try:
-        yield await_("the heartbeat", lambda: registry.driver(name).error)
-    finally:
-        if handler is not None:
-            heartbeat.end("stopped", "")
 
 
 @pytest.fixture
