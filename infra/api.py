@@ -30,15 +30,20 @@ class ApiServer:
     def start(self, command: Sequence[str], env: Mapping[str, str]) -> None:
         """Start the server on its previous port, or else the default one, or else a free one. Raises `InfraError`."""
         process.stop(self.record)
-        last = ports.kept(self.home, API) or (USUAL_PORT if ports.is_free(USUAL_PORT) else None)
-        port = ports.choose(None, last, component=API)
-        self.home.mkdir(mode=0o700, parents=True, exist_ok=True)
-        ports.keep(self.home, {API: port})
+        port = self.choose_port()
         write_atomic(self.target, json.dumps([{"targets": [f"{ports.HOST}:{port}"]}]))
         spec = ProcessSpec(
             API, (*command, "--port", str(port)), {**os.environ, **env}, self.home, self.log, self.record
         )
         process.start_and_await(spec, lambda: _answers(port), timeout_s=START_TIMEOUT_S)
+
+    def choose_port(self) -> int:
+        """Choose and keep the port of the next start. The server must not be running."""
+        last = ports.kept(self.home, API) or (USUAL_PORT if ports.is_free(USUAL_PORT) else None)
+        port = ports.choose(None, last, component=API)
+        self.home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ports.keep(self.home, {API: port})
+        return port
 
     @property
     def target(self) -> Path:

@@ -38,6 +38,7 @@ class Monitored:
     webhook_url: receives every alert, with the token in `webhook_token_file`. If empty, no notifications are sent.
     interval_s: the scrape and rule evaluation interval.
     api_target: the target file of the API server, which measures the lag. It takes the same token as the webhook.
+    api_url: that server's address, to which the alerts link for their runbooks.
     """
 
     targets: Path
@@ -46,6 +47,7 @@ class Monitored:
     webhook_token_file: Path | None = None
     interval_s: int = 5
     api_target: Path | None = None
+    api_url: str = ""
 
 
 @dataclass(frozen=True)
@@ -136,6 +138,10 @@ class Monitoring:
                 }
             ],
         }
+        if watched.api_url:
+            prometheus["global"]["external_labels"] = {"rollforward_url": watched.api_url}
+            # The label is only for the rules' templates. A new port must not make an alert a new one.
+            prometheus["alerting"]["alert_relabel_configs"] = [{"action": "labeldrop", "regex": "rollforward_url"}]
         if watched.api_target is not None:
             prometheus["scrape_configs"].append(
                 {

@@ -25,7 +25,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -173,7 +173,9 @@ class Stack:
                 if SCHEMA_REGISTRY in wanted:
                     started += self._up_schema_registry(java, report)
                 if MONITORING in wanted and monitored is not None:
-                    started += self._up_monitoring(monitored, report)
+                    if API in wanted and api_command and self.api.url is None:
+                        self.api.choose_port()
+                    started += self._up_monitoring(replace(monitored, api_url=self.api.url or ""), report)
                 if API in wanted and api_command:
                     started += self._up_api(api_command, {**self._env(java), **(env or {})}, report)
                 if WATCHER in wanted and watcher_command:

@@ -1,6 +1,6 @@
 """The metastore's HTTP API, which accepts statements and serves definitions. Any number of servers may run.
 
-Every path except `/live`, `/ready`, `/docs` and `/openapi.json` requires `Authorization: Bearer <token>`. Errors are
+Every path except `/live`, `/ready`, `/docs`, its runbooks and `/openapi.json` requires `Authorization: Bearer <token>`. Errors are
 `{"error": {"kind", "message", "hint"}}` with status 400 (invalid statement or request), 401 (bad token), 403 (not
 allowed with the read-only token), 404 (not found), 409 (idempotency key used for another request), 411 (no body
 length), 413 (body too large), 500 (bug) or 503 (unavailable or degraded).
@@ -62,8 +62,8 @@ log = structlog.get_logger()
 FOLLOW_S = 0.5
 # Polling the log takes milliseconds. If no poll has finished for this long, the definitions may be stale.
 FRESH_S = 10.0
-# The paths, and the path prefix, that need no token.
-OPEN, OPEN_FOLDER = ("/live", "/ready", "/docs", "/openapi.json"), "/static/"
+# The paths, and the path prefixes, that need no token.
+OPEN, OPEN_FOLDERS = ("/live", "/ready", "/docs", "/openapi.json"), ("/static/", "/docs/runbooks/")
 # The status page's path, and the key in its request's scope that says whether the token is the API token.
 PAGE, HAS_API_TOKEN = "/", "rollforward.has_api_token"
 # The other paths that the read-only token may GET. None may return records, code or error messages, which can quote both.
@@ -257,7 +257,7 @@ class _AuthMiddleware:
 
     def _refused(self, scope: Scope) -> JSONResponse | None:
         path, headers = scope["path"], Headers(scope=scope)
-        if path in OPEN or path.startswith(OPEN_FOLDER):
+        if path in OPEN or path.startswith(OPEN_FOLDERS):
             return None
         is_page = self._has_page and (scope["method"], path) == ("GET", PAGE)
         given = _given_token(headers, allows_basic=is_page)

@@ -190,6 +190,7 @@ def revert_to_0012(connection):
     connection.execute(text("DROP TABLE reported_failures"))
     connection.execute(text("DROP TABLE operations"))
     connection.execute(text("DROP TABLE warnings"))
+    connection.execute(text("DROP TABLE table_summaries"))
     connection.execute(text("ALTER TABLE batches DROP COLUMN complete_ms"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN failure"))
