@@ -73,6 +73,7 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
             "reported_failures",
             "operations",
             "warnings",
+            "table_summaries",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         for column in ("agent", "revision", "renewals", "is_transient", "progress", "failure"):
