@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 from sqlalchemy.exc import InterfaceError, OperationalError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
-from ops.machine.environment import Progress
+from ops.machine.environment import Progress, refreshed
 from ops.operations.kinds import AnyOperationIn, OperationIn
 from ops.operations.table import FAILED, INTERRUPTED, RUNNING, SUCCEEDED, OperationRow, OperationTable
 from ops.operations.work import Work
@@ -55,7 +55,7 @@ class Operations:
         definition, fields = self._registry.pipeline(pipeline), request.model_dump(mode="json")
         key, owner = key or uuid.uuid4().hex, uuid.uuid4().hex
         if self._table.find(pipeline=definition.name, key=key) is None:
-            request.check(Work(self._settings, self._registry, definition.name))
+            request.check(Work(refreshed(self._settings), self._registry, definition.name))
             self._table.add(definition, key, fields, owner)
             reach("operation.stored")
         row = self._table.find(pipeline=definition.name, key=key)
@@ -116,7 +116,7 @@ class Operations:
         definition = self._registry.pipeline(row.pipeline)
         if definition.deployed_at != row.deployed_at:
             raise InvalidInput("the pipeline was dropped after the operation began", pipeline=row.pipeline)
-        work = Work(self._settings, self._registry, definition.name, on_progress, id=row.id)
+        work = Work(refreshed(self._settings), self._registry, definition.name, on_progress, id=row.id)
         return _REQUEST.validate_python(row.request).run(work)
 
     def _store(self, row: OperationRow, **values: Any) -> bool:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pyarrow.dataset
 import pytest
+from rollforward import Client
 
 from ops.demo import runs
 from tests.support.ops.default_stack import commands_in
@@ -56,3 +57,9 @@ def test_dagster_starts_a_driver(shop):
     shop.rollforward("stop", "shop")
     runs.launch(shop.stack["dagster_url"], "launch_pipeline", {"ops": {"launch": {"config": {"pipeline": "shop"}}}})
     shop.order(4)
+
+
+def test_the_api_starts_a_driver(shop):
+    shop.rollforward("stop", "shop")
+    Client(shop.stack["api_url"], (shop.home / "api-token").read_text().strip()).start("shop")
+    shop.order(5)
