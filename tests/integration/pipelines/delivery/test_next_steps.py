@@ -64,7 +64,8 @@ def failed(job):
 def status(job, query):
     with reporting(job, query, QUERY):
         shown = views(job.settings, job.registry, job.name)[0]
-    assert "when revision 2 began" in shown and "awaitTermination" not in shown
+    assert ("when revision 2 began" if REVERT in shown else "Revision 2 began at") in shown
+    assert "awaitTermination" not in shown
     return shown
 
 
