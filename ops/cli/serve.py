@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import signal
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated
@@ -47,6 +49,7 @@ def serve(
     from ops.routes.operation_routes import operation_routes
     from ops.routes.page_routes import page_routes
     from ops.routes.query_routes import query_routes
+    from ops.routes.runbook_routes import runbook_routes
     from ops.routes.table_routes import table_routes
     from pipelines.metastore.api import create_app
 
@@ -59,12 +62,15 @@ def serve(
     routes = [alert_routes(settings), table_routes(settings), query_routes(settings), component_routes(settings)]
     routes += [operation_routes(settings), lag_routes(settings), page_routes(settings, dagster_url)]
     app = create_app(settings, token, *routes)
+    app.include_router(runbook_routes())
     with listening_on(host, port, option="--host and --port") as listening:
         say(f"Metastore  {_url(listening)}  (status page at /, docs at /docs, token in {where})")
         # On shutdown, finish requests in flight. If Kafka delays one longer, its client can look it up by idempotency
         # key.
         bound = int(settings.request_timeout_s) + 1
         server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=bound))
+        # After its shutdown, uvicorn raises the signal again. The default handler would end the process with status 143.
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
         server.run(sockets=[listening])
 
 

@@ -88,11 +88,8 @@ def job_metadata(pipeline: Deployed, verdict: Verdict, reach: str = "") -> dict[
         "runbook": pointer("RollforwardDriverDown") if verdict.state == FAILED else None,
     }
     if verdict.health is Health.FAILING:
-        # A failing job gets no further event, so these would be out of date.
-        metadata |= dict.fromkeys((LAG, LAG_SECONDS, "pid", "Spark UI"))
+        # A failing job gets no further event, and its lag grows.
         metadata["behind"] = dg.MetadataValue.md("See [all pipelines](/assets/all-pipelines).")
-    if verdict.failure is not None:
-        metadata[STATE] = FAILED.value
     return {label: value for label, value in metadata.items() if value is not None}
 
 

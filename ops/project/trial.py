@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
@@ -35,13 +35,17 @@ class Result(StrEnum):
 
 @dataclass(frozen=True)
 class Trial:
-    """The end of a wait. `tried` says that the revision has had input, and `idle` are the queries that have had none."""
+    """The end of a wait. `tried` says that the revision has had input, and `idle` are the queries that have had none.
+
+    Without `may_be_code`, it has failed for a reason that earlier code would meet too.
+    """
 
     row: PipelineDefinition
     result: Result
     report: str
     tried: bool = False
     idle: tuple[str, ...] = ()
+    may_be_code: bool = True
 
     @property
     def has_passed(self) -> bool:
@@ -50,8 +54,8 @@ class Trial:
 
     @property
     def undo(self) -> str:
-        """The command that undoes a revision that has not passed. Empty if it has replaced no other code."""
-        if self.has_passed or way_back(self.row.revisions) is None:
+        """The command that undoes a revision that has not passed. Empty if there is none that could help."""
+        if self.has_passed or not self.may_be_code or way_back(self.row.revisions) is None:
             return ""
         return f"rollforward rewind {self.row.name} --before-revision {self.row.revisions[-1].number} --revert --downstream"
 
@@ -94,19 +98,19 @@ def await_trial(settings: Settings, registry: Registry, deploy: Deploy, deadline
             until = "its schedule starts it" if row.start_schedule else "you start it"
             return Trial(row, Result.NOT_RUNNING, f"{row.name} is stopped, so nothing tries its code until {until}.")
         if report := seen.failure(is_new=deploy.is_new) or deploy.start_error:
-            return Trial(row, Result.FAILED, report, tried=True)
+            failure = seen.verdict.failure
+            return Trial(row, Result.FAILED, report, tried=True, may_be_code=failure is None or failure.may_be_code)
         working_since = (working_since or time.monotonic()) if seen.is_working else None
         is_settled = working_since is not None and (seen.is_steady or time.monotonic() >= working_since + _SETTLE_S)
         if seen.has_finished or (is_settled and not seen.expects_input) or (seen.is_working and deadline.has_passed):
             return seen.passed()
         if seen.was_stopped:
-            return Trial(row, Result.FAILED, f"{row.name} was stopped during the wait.", tried=bool(seen.tried))
+            return Trial(row, Result.FAILED, f"{row.name} was stopped during the wait.", may_be_code=False)
         if deadline.has_passed:
             waited = f"Revision {row.revision} has not finished a batch of every query in time."
             return Trial(row, Result.TIMEOUT, f"{waited}\n{report_text(seen.verdict)}", tried=bool(seen.tried))
         time.sleep(_POLL_S)
-    # Without the revisions, no undo is offered: it would take back someone else's deploy too.
-    return Trial(replace(row, revisions=()), Result.FAILED, f"{row.name} was replaced or dropped during the wait.")
+    return Trial(row, Result.FAILED, f"{row.name} was replaced or dropped during the wait.", may_be_code=False)
 
 
 def _look(settings: Settings, registry: Registry, row: PipelineDefinition) -> _Seen | None:

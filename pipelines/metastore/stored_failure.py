@@ -90,7 +90,8 @@ class StoredFailure:
         known = {field.name: stored[field.name] for field in fields(cls) if field.name in stored}
         errors = {name: ErrorRecord.from_json(known[name]) for name in ("error", "past_error") if known.get(name)}
         lists = {name: tuple(known[name]) for name in ("owing", "times", "kills") if name in known}
-        return cls(**known | errors | lists)
+        values: dict[str, Any] = {**known, **errors, **lists}
+        return cls(**values)
 
 
 def stored_failure(driver: DriverRow | None, deployed_at: float) -> StoredFailure | None:

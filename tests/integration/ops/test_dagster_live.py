@@ -63,7 +63,7 @@ def test_each_change_of_state_shows_with_the_next_tick(world, instance, living_d
     assert shown_check(instance, JOB, "running").description == r"Failing. Disk \*full\*"
     config = {"ops": {"recover": {"config": {"pipeline": "sales"}}}}
     instance.create_run_for_job(recover_pipeline, run_config=config, tags={PIPELINE_TAG: "sales"})
-    assert state(instance) == ("recovering", "WARN")
+    assert state(instance) == ("failed", "ERROR"), "a restart does not end the failure"
     world.log.desire("sales", STOPPED)
     assert state(instance) == ("stopped", "ERROR")
 

@@ -17,8 +17,8 @@ JOURNEYS = ROOT / "tests" / "journeys"
 # The release check follows the upgrade guide, with the commands of two releases.
 PAGES = [ROOT / "README.md", *(page for page in (ROOT / "docs" / "guides").glob("*.md") if page.name != "upgrade.md")]
 # No flag of these commands changes data. Every other flag counts, except for those of `OUTPUT_FLAGS`.
-ONLY_READING = {"acls", "compare", "doctor", "incidents", "logs", "query", "status", "test", "top", "verify"}
-OUTPUT_FLAGS = {"--help", "--json", "--print-stream", "--timeout", "--verbose"}
+ONLY_READING = {"acls", "compare", "diff", "doctor", "incidents", "logs", "query", "status", "test", "top", "verify"}
+OUTPUT_FLAGS = {"--help", "--json", "--print-stream", "--timeout", "--verbose", "--wait-timeout"}
 # An exception for a command includes its flags.
 EXCEPTIONS = {
     "agent": "it is another way to install; tests/integration/ops/test_agent.py",

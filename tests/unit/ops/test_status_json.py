@@ -33,8 +33,9 @@ def pids(world, living_driver, monkeypatch):
     world.registry.add_batch(batch_row("healthy", "cities", 4, records=9, finished_at=1.0))
     world.driver_row("healthy", living_driver, progress={"queries": [{"query": "cities"}]})
     world.driver_row("retrying", living_driver, error=FAILED)
+    world.dead_driver("restarting", state="failed", error=FAILED)
     world.claim_restart("restarting", f"driver 7 failed: {FAILED}")
-    world.driver_row("restarting", living_driver, state="starting")
+    world.next_driver("restarting", living_driver, state="starting")
     return living_driver.pid, world.dead_driver("dead"), world.dead_driver("failed", state="failed", error=FAILED)
 
 
