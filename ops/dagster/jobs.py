@@ -26,6 +26,7 @@ from ops.drivers.supervision import STOP_GRACE_S, Observer
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import refresh, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, Registry
+from statestore.errors import InvalidInput
 from statestore.runtime.clock import Deadline
 
 LAUNCH_OP, STOP_OP, RECOVER_OP = "launch", "stop", "recover"
@@ -53,6 +54,9 @@ class LaunchConfig(PipelineConfig):
     timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
     rescale_wait_s: float = Field(
         default=0.0, description="Seconds to wait for a rescale, which a start cancels. Start schedules set this."
+    )
+    waits_for_undo: bool = Field(
+        default=False, description="Fail if it was stopped for the preview of an undo. Start schedules set this."
     )
 
 
@@ -88,6 +92,9 @@ def launch(context: dg.OpExecutionContext, config: LaunchConfig) -> dict[str, An
         if config.only_if_desired and desired != RUNNING:
             context.log.info(f"Skipped: {config.pipeline} was stopped after this run was requested")
             return {"pipeline": config.pipeline, "skipped": True}
+        if config.waits_for_undo and registry.pipeline(config.pipeline).awaits_undo:
+            hint = "confirm that preview, or start the pipeline yourself"
+            raise InvalidInput("the pipeline is stopped for an undo", pipeline=config.pipeline, hint=hint)
         require_lasting_machine(context.instance)
         context.log.info(f"Starting {config.pipeline}: {config.reason or 'requested manually'}")
         claim = None

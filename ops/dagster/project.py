@@ -23,7 +23,7 @@ from pipelines.config.settings import Settings
 from statestore.errors import InvalidConfig
 
 # The wait and the start must fit into the launch job's hour.
-_SCHEDULED = {"reason": "its schedule", "rescale_wait_s": 2400.0}
+_SCHEDULED = {"reason": "its schedule", "rescale_wait_s": 2400.0, "waits_for_undo": True}
 
 
 class ApplyConfig(dg.Config):

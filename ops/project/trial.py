@@ -12,7 +12,7 @@ from ops.drivers.supervision import is_steady
 from ops.observability.report_text import error_text, report_text, wrapped
 from ops.observability.verdict import RECENT_FAILURES_MAX, Health, State, Verdict, verdicts
 from pipelines.config.settings import Settings
-from pipelines.metastore.progress import HAS_ALL_QUERIES, LATE_S, TRIED, progress_of, report_of
+from pipelines.metastore.progress import BUSY, HAS_ALL_QUERIES, LATE_S, TRIED, progress_of, report_of
 from pipelines.metastore.registry import FINISHED, RUNNING, DriverRow, PipelineDefinition, Registry
 from pipelines.metastore.revisions import way_back
 from pipelines.metastore.stored_failure import stored_failure
@@ -92,7 +92,7 @@ class Deploy:
 
 def await_trial(settings: Settings, registry: Registry, deploy: Deploy, deadline: Deadline) -> Trial:
     """Wait for the outcome of the deployed revision."""
-    row, working_since = deploy.row, None
+    row, working_since, tried = deploy.row, None, frozenset[str]()
     while (seen := _look(settings, registry, row)) is not None:
         if not deploy.was_running and not seen.has_failed_write:
             until = "its schedule starts it" if row.start_schedule else "you start it"
@@ -100,9 +100,12 @@ def await_trial(settings: Settings, registry: Registry, deploy: Deploy, deadline
         if report := seen.failure(is_new=deploy.is_new) or deploy.start_error:
             failure = seen.verdict.failure
             return Trial(row, Result.FAILED, report, tried=True, may_be_code=failure is None or failure.may_be_code)
-        working_since = (working_since or time.monotonic()) if seen.is_working else None
+        # A query's first rows may be the next one's first input.
+        working_since = (working_since or time.monotonic()) if seen.is_working and seen.tried == tried else None
+        tried = seen.tried
         is_settled = working_since is not None and (seen.is_steady or time.monotonic() >= working_since + _SETTLE_S)
-        if seen.has_finished or (is_settled and not seen.expects_input) or (seen.is_working and deadline.has_passed):
+        is_last_look = seen.is_working and not seen.is_in_first_batch and deadline.has_passed
+        if seen.has_finished or (is_settled and not seen.is_in_first_batch and not seen.expects_input) or is_last_look:
             return seen.passed()
         if seen.was_stopped:
             return Trial(row, Result.FAILED, f"{row.name} was stopped during the wait.", may_be_code=False)
@@ -178,6 +181,11 @@ class _Seen:
         return has_all and all(facts.has_progressed for facts in self._queries)
 
     @property
+    def is_in_first_batch(self) -> bool:
+        """Whether a query that had found no input is now processing some."""
+        return bool(set(self._report.get(BUSY, ())) - self.tried)
+
+    @property
     def expects_input(self) -> bool:
         """Whether input has since arrived for a query that had found none, and its next trigger is near."""
         waiting = {each.query for each in self.verdict.lag.queries if each.offsets}
@@ -191,4 +199,6 @@ class _Seen:
             report += " No input has tried its code yet."
         elif idle:
             report += f" No input has tried {', '.join(idle)} yet."
+        if self.verdict.health is Health.WARNING:
+            report += f"\n{report_text(self.verdict)}"
         return Trial(self._row, Result.WORKS, report, bool(self.tried), idle)

@@ -675,7 +675,7 @@ class PipelineDriver:
         self.totals.dead_letters += done.dead_letters
         self.totals.late_records += done.late_records
         self.totals.batches += 1
-        if done.records and done.query not in self._tried:
+        if done.records > done.dead_letters and done.query not in self._tried:
             with self._tried_lock:
                 self._tried |= {done.query}
         self._metrics.batch_done(done)

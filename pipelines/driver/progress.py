@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Protocol
 
 from pipelines.host.activity import Sample
-from pipelines.metastore.progress import Condition, QueryProgress, judge
+from pipelines.metastore.progress import BUSY, Condition, QueryProgress, judge
 
 _TICK_S = 10.0
 # Long enough to remember a slow batch that comes once a week.
@@ -28,6 +28,7 @@ class Activity:
     trigger: identifies its last finished trigger, with or without input. None before the first.
     retry_at: the monotonic time at which the latest pause between attempts ends.
     is_backfilling: the step is a backfill's. Only the user's code counts as silent in it.
+    has_input: Spark's open trigger has found input.
     """
 
     query: str
@@ -39,6 +40,7 @@ class Activity:
     is_retrying: bool = False
     retry_at: float = 0.0
     is_backfilling: bool = False
+    has_input: bool = False
 
 
 class Probe(Protocol):
@@ -121,7 +123,8 @@ class ProgressMonitor:
             queries = [asdict(facts) for facts in self.facts()]
             history = {name: [one.facts.usual_s, one.facts.cuts + one.has_hung] for name, one in self._queries.items()}
             usual_batches = {name: one.facts.usual_batch_s for name, one in self._queries.items()}
-        return {"queries": queries, "history": history, "usual_batches": usual_batches}
+            busy = [name for name, one in self._queries.items() if one.activity and one.activity.has_input]
+        return {BUSY: busy, "queries": queries, "history": history, "usual_batches": usual_batches}
 
     def _follow(self) -> Sequence[Activity]:
         with self._lock:

@@ -18,9 +18,9 @@ LATE_S = 60.0
 RETRYING_S_MAX = 120.0
 # A field of a driver's report while it awaits the last restore points of queries with state. It changes as they advance.
 FINAL_POINTS = "final_points"
-# Its fields that say that it is stopping without an error; that no further query is expected to start; and which queries
-# have finished a batch with input under this revision.
-IS_STOPPING, HAS_ALL_QUERIES, TRIED = "is_stopping", "has_all_queries", "tried"
+# Its fields that say that it is stopping without an error; that no further query is expected to start; which queries
+# have processed input under this revision, other than as dead letters; and which are in a batch of Spark's with input.
+IS_STOPPING, HAS_ALL_QUERIES, TRIED, BUSY = "is_stopping", "has_all_queries", "tried", "busy"
 
 
 class Trouble(StrEnum):

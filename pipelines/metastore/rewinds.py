@@ -82,7 +82,8 @@ def decide_rewind(pipeline: str, step: RewindStep, snapshot: Definitions) -> Acc
         return Accepted(tuple(put(DESIRED, name, each) for name, each in failed.items()))
     is_rewound = _has_changed(rewind["plan"], deployed_body(snapshot, pipeline))
     released = [
-        put(DESIRED, name, _released(each, step.request_id, is_rewound=is_rewound)) for name, each in held.items()
+        put(DESIRED, name, _released(each, step.request_id, is_rewound=is_rewound and name == pipeline))
+        for name, each in held.items()
     ]
     return Accepted((*released, *_undone_topics(pipeline, rewind["plan"], snapshot)))
 
@@ -102,7 +103,7 @@ def _has_changed(plan: dict[str, Any] | None, body: PipelineBody) -> bool:
 
 
 def _released(desired: dict[str, Any], request_id: str, *, is_rewound: bool) -> dict[str, Any]:
-    """A pipeline that awaits its undo stays stopped after a rejected one, because it still has the bad code."""
+    """A pipeline that awaits its undo still has the bad code after a rejected one or another's, and so stays stopped."""
     kept = {name: value for name, value in desired.items() if name not in (REWIND, RESUMES)}
     resumes = desired.get(RESUMES) or (is_rewound and kept.pop(AWAITS_UNDO, False))
     return {**kept, "state": RUNNING if resumes else STOPPED, _ENDED_BY: request_id}

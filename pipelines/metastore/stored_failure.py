@@ -76,9 +76,9 @@ class StoredFailure:
         With `has_all`, no other query is expected to start, so one that is missing has been removed.
         """
         have_all_progressed = is_running and all(progressed.values())
-        return all(
-            progressed.get(query, have_all_progressed and (has_all or query == _EVERY_QUERY)) for query in self._owing
-        )
+        # The script's own error may come between two of its queries. A kill does not come again at the same place.
+        is_complete = has_all or (self._owing == (_EVERY_QUERY,) and self.error is not None and not self.error.kind)
+        return all(progressed.get(query, have_all_progressed and is_complete) for query in self._owing)
 
     def to_json(self) -> dict[str, Any]:
         errors = {name: value.to_json() for name, value in vars(self).items() if isinstance(value, ErrorRecord)}

@@ -75,7 +75,7 @@ RUNNING, STOPPED = "running", "stopped"
 # The fields of a pipeline's definition and of its desired state that a change of generation sets.
 NEXT: Final = "next"
 RESUMES = "resumes"
-# The field that says that it was stopped for the preview of an undo, and that the rewind is to start it again.
+# The field of one that is stopped for the preview of an undo, which its schedule respects too. True if it was running.
 AWAITS_UNDO = "awaits_undo"
 
 
@@ -429,9 +429,10 @@ def _set_desired_state(statement: Statement, body: PipelineBody, snapshot: Defin
         state, uses = STOPPED, after_stop(uses, statement.cause, is_scheduled=is_scheduled)
     kept = {name: value for name, value in now.items() if name not in (RESUMES, AWAITS_UNDO)}
     if statement.cause is Cause.PREVIEW:
-        if now.get("state") != RUNNING:
+        is_running = now.get("state") == RUNNING
+        if not is_running and (not is_scheduled or AWAITS_UNDO in now):
             return Accepted(())
-        kept[AWAITS_UNDO] = True
+        kept[AWAITS_UNDO] = is_running
     wanted = with_uses({**kept, "state": state}, uses)
     return Accepted(() if wanted == now else (put(DESIRED, statement.pipeline, wanted),))
 

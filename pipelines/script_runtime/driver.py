@@ -347,8 +347,9 @@ class ScriptDriver(PipelineDriver):
         """A script may start the next query when one with an end, such as `availableNow`, has finished."""
         if self._state != "running":
             return False
-        awaits_end = any(query.record.is_bounded for query in self._queries.active())
-        return self._has_repeated_a_query or (not awaits_end and self._host.is_waiting(_QUIET_S))
+        active = self._queries.active()
+        runs_on = bool(active) and not any(query.record.is_bounded for query in active)
+        return self._has_repeated_a_query or (runs_on and self._host.is_waiting(_QUIET_S))
 
     def _final_troubles(self) -> list[tuple[Trouble, str]]:
         writes = [(Trouble.FAILED_WRITE, text) for text in self._failed_writes() if self._has_finished]

@@ -50,6 +50,7 @@ class _Status(NamedTuple):
 # Unlike Spark's, it is active: restoring state may take long, and a script must not take that time for idleness.
 _INITIALIZING = _Status("Initializing sources", False, True)
 _NEXT_TRIGGER = "Waiting for next trigger"
+_FIRST_TRIGGER = "first"
 
 
 class EngineQuery(LiveQuery, TriggerListener):
@@ -211,12 +212,17 @@ class SparkQuery(LiveQuery):
 
     def _observe(self) -> None:
         # An idle query reports too, so one that keeps listing an unchanged folder is not in one long step.
-        trigger = streams.last_trigger_time(self._native)
-        is_open = self.status["isTriggerActive"] and not self._is_continuous
+        trigger: object = streams.last_trigger_time(self._native)
+        status = self.status
+        is_open = status["isTriggerActive"] and not self._is_continuous
+        if trigger is None:
+            # Spark reports a first trigger without input only at a later one, which may be hours away.
+            trigger = _FIRST_TRIGGER if status["message"] == _NEXT_TRIGGER else self._activity.trigger
         self._activity = replace(
             self._activity,
             step=(self._activity.job_group, trigger) if is_open else None,
             trigger=trigger,
+            has_input=is_open and status["isDataAvailable"],
             finished_batch=None if self._reported < 0 else self._reported,
         )
 

@@ -15,7 +15,7 @@ from ops.drivers.restarts import Action
 from ops.drivers.supervision import Observer, decide
 from ops.observability.verdict import Health, verdicts
 from ops.undo.attempt import Attempt, locked
-from ops.undo.plan import Request
+from ops.undo.plan import Request, RewindPlan
 from ops.undo.reach import reach_of
 from ops.undo.rewind import abandon, preview, rewind, stop_for_preview
 from pipelines.admin.reset import EARLIEST, Target
@@ -109,6 +109,29 @@ def test_a_stop_for_the_preview_outlasts_a_kill_and_a_rejection_until_the_undo(s
     assert rewind(*shop.target, UNDO).pid
     await_("the total without the bug", lambda: shop.total() == 28)
     assert (RUNNING, False) == (shop.row.desired, shop.row.awaits_undo)
+
+
+def test_a_stop_for_the_preview_holds_a_schedule_and_outlasts_the_rewind_of_another_pipeline(shop):
+    settings, registry, name = shop.target
+    shop.deploy_sql(BUG)
+    other = f"{name}_up"
+    deploy(SQL.format(topic=name, bug=""), other, settings, registry)
+    set_desired_state(name, RUNNING, settings, registry)
+    stop_for_preview(*shop.target, UNDO, lambda *_: None)
+    attempt = Attempt(settings, registry, registry.pipeline(other), "upstream")
+    attempt.begin(Request(at_ms=1), [shop.row])
+    attempt.store(RewindPlan("id", other, Request(at_ms=1), ()))
+    attempt.end()
+    assert (STOPPED, True) == (shop.row.desired, shop.row.awaits_undo)
+
+    set_desired_state(name, STOPPED, settings, registry)
+    execute(describe_pipeline(name, [], {"cron": "0 * * * *", "timezone": "UTC"}, starts=False), settings)
+    stop_for_preview(*shop.target, UNDO, lambda *_: None)
+    assert shop.row.awaits_undo
+    attempt = shop.begin()
+    attempt.store(RewindPlan("id", name, Request(at_ms=1), ()))
+    attempt.end()
+    assert (STOPPED, False) == (shop.row.desired, shop.row.awaits_undo)
 
 
 def test_nothing_starts_or_changes_a_pipeline_until_its_rewind_ends(shop, tmp_path):

@@ -1,6 +1,7 @@
 """A query is failing from its error until it makes progress. The alert's metrics and `deploy --wait` follow that rule."""
 
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -17,7 +18,7 @@ from ops.project.trial import Deploy, Result, await_trial
 from ops.routes import lag_routes
 from pipelines.host.error_record import ErrorRecord, Frame
 from pipelines.metastore.command import put
-from pipelines.metastore.progress import HAS_ALL_QUERIES, IS_STOPPING, TRIED, Trouble
+from pipelines.metastore.progress import BUSY, HAS_ALL_QUERIES, IS_STOPPING, TRIED, Trouble
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.revisions import with_history
 from pipelines.metastore.stored_failure import StoredFailure
@@ -93,8 +94,9 @@ def test_a_kill_that_ends_a_slow_stop_is_no_failure(world, start, living_driver)
     assert (Health.OK, ()) == (verdict_of(world).health, verdict_of(world).failure_times)
 
 
-def test_a_query_that_its_script_starts_later_still_owes_progress(world, start):
-    start({}).end("failed", "any words", cause=TYPO)
+@pytest.mark.parametrize("query", ["hourly", ""], ids=["in a later query", "between two queries"])
+def test_a_scripts_first_query_does_not_end_an_error_that_came_after_it(world, start, query):
+    start({}).end("failed", "any words", cause=replace(TYPO, query=query))
     report = {HAS_ALL_QUERIES: False}
     driver = start({"first": True}, report=report)
     assert Health.FAILING is verdict_of(world).health
@@ -178,7 +180,11 @@ def test_without_input_or_a_running_pipeline_the_code_is_not_tried(start, wait):
 
 
 def test_a_timeout_fails_while_a_query_or_the_script_is_not_done(start, wait):
-    for progressed, report in (({"a": True, "b": False}, {}), ({"a": True}, {HAS_ALL_QUERIES: False})):
+    for progressed, report in (
+        ({"a": True, "b": False}, {}),
+        ({"a": True}, {HAS_ALL_QUERIES: False}),
+        ({"a": True}, {BUSY: ["a"]}),
+    ):
         driver = start(progressed, report=report)
         assert (Result.TIMEOUT, False) == ((found := wait()).result, found.has_passed)
         driver.end("stopped", "")
