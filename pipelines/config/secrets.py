@@ -24,7 +24,8 @@ _SECRET_IN_TEXT = re.compile(
 _LOGIN_IN_URL = re.compile(r"(://)[^/@\s]*:[^/@\s]*@")
 # A string literal that a line of code passes under a secret's name, or as the second half of `auth=(user, password)`.
 _SECRET_LITERAL = re.compile(
-    r"""((?:passw(?:or)?d|pwd|secret|token|authorization|(?:access|account|api|private|secret)[._-]?key)["']?\]? *[=:,]"""
+    r"""((?:passw(?:or)?d|_pass|pwd|secret|token|authorization|user\.info|account\.key\.[\w.]+"""
+    r"""|(?:access|account|api|private|secret)[._-]?key)["']?\]?(?: *: *\w+(?= *=))? *[=:,]"""
     r"""|auth *=? *\([^,()\n]*,)( *[bfr]?)(["'])(?:\\.|(?!\3)[^\\\n])+\3""",
     re.I,
 )

@@ -13,7 +13,7 @@ from typing import Any
 
 from pipelines.host.error_record import ErrorRecord
 from pipelines.host.processes import runs
-from pipelines.metastore.progress import HEARTBEAT_STALE_S, IS_STOPPING, report_of
+from pipelines.metastore.progress import HEARTBEAT_STALE_S, IS_STOPPING, progress_of, report_of
 from pipelines.metastore.registry import DEAD, FINISHED, STOPPED, DriverRow
 
 # Failures that are closer than this belong to one incident.
@@ -76,9 +76,12 @@ class StoredFailure:
         With `has_all`, no other query is expected to start, so one that is missing has been removed.
         """
         have_all_progressed = is_running and all(progressed.values())
-        # The script's own error may come between two of its queries. A kill does not come again at the same place.
-        is_complete = has_all or (self._owing == (_EVERY_QUERY,) and self.error is not None and not self.error.kind)
-        return all(progressed.get(query, have_all_progressed and is_complete) for query in self._owing)
+        # The script's own error may come between two of its queries. A kill names those that had started.
+        is_kill = self.error is not None and not self.error.kind
+        return all(
+            progressed.get(query, have_all_progressed and (has_all or (is_kill and query == _EVERY_QUERY)))
+            for query in self._owing
+        )
 
     def to_json(self) -> dict[str, Any]:
         errors = {name: value.to_json() for name, value in vars(self).items() if isinstance(value, ErrorRecord)}
@@ -123,7 +126,8 @@ def failures_of(driver: DriverRow | None, deployed_at: float, now: float) -> Sto
     stored = stored.with_error(error, raised_by=driver.process_started, now=driver.heartbeat_at, is_new=True)
     if driver.state in _WITH_ERROR:
         return stored
-    return replace(stored, kills=(*stored.kills, driver.heartbeat_at)[-_TIMES_KEPT:])
+    owing = tuple(sorted({*stored.owing, *(facts.query for facts in progress_of(driver))}))
+    return replace(stored, owing=owing, kills=(*stored.kills, driver.heartbeat_at)[-_TIMES_KEPT:])
 
 
 def _unrecorded_error(driver: DriverRow, stored: StoredFailure | None, now: float) -> str:

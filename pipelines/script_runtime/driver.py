@@ -65,6 +65,8 @@ _POLL_S = 0.1
 _GRACE_S = 5.0
 # A script that starts no query for this long is considered to be waiting.
 _QUIET_S = 10.0
+# For how long after its last start a script is still expected to start a query that it is known to have.
+_MISSING_S = 300.0
 _TAKEOVER_S = 90.0
 
 
@@ -346,6 +348,9 @@ class ScriptDriver(PipelineDriver):
     def _has_all_queries(self) -> bool:
         """A script may start the next query when one with an end, such as `availableNow`, has finished."""
         if self._state != "running":
+            return False
+        is_missing = {query.name for query in self._script.queries} - self._queries.all().keys()
+        if is_missing and time.monotonic() < (self._queries.last_start or 0.0) + _MISSING_S:
             return False
         active = self._queries.active()
         runs_on = bool(active) and not any(query.record.is_bounded for query in active)

@@ -87,6 +87,17 @@ def test_a_kill_is_failing_until_every_query_has_made_progress(world, start):
     assert Health.OK is verdict_of(world).health
 
 
+def test_a_kill_in_a_later_query_is_not_ended_by_the_first(world, start):
+    start({"first": True, "second": False})
+    kill(world)
+    progressed = {"first": True}
+    driver = start(progressed, report={HAS_ALL_QUERIES: False})
+    assert Health.FAILING is verdict_of(world).health
+    progressed["second"] = True
+    beat(world, driver)
+    assert Health.OK is verdict_of(world).health
+
+
 def test_a_kill_that_ends_a_slow_stop_is_no_failure(world, start, living_driver):
     world.driver_row("shop", living_driver, state="stopping", progress={IS_STOPPING: True})
     kill(world)
