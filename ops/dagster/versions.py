@@ -66,7 +66,7 @@ def batch_materializations(
         if has_new_commit or is_due(key, batch):
             # The rows that the query has written are not those of a table, which has a count of its own or none.
             rows = {} if sink and sink.columns else _row_count(registry, pipeline, result, batch, last)
-            yield materialization(pipeline, key, batch.batch, {**identity, **rows, **result_metrics(batch), **shown})
+            yield materialization(pipeline, key, batch.batch, {**shown, **identity, **rows, **result_metrics(batch)})
         # A batch has only totals over its query's stores.
         sizes = store_metrics(batch) if len(result.stores) == 1 else {}
         for key in (keys.stores[store.name] for store in result.stores):
