@@ -24,7 +24,7 @@ EVERY_DAY := ^  make (demo|test|lint|types|docs|site)[ ]
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test journeys test-integration test-release test-nightly test-long test-full test-installed test-upgrade slow crash \
+.PHONY: help setup demo test journeys test-integration test-release test-nightly test-long test-full test-installed test-upgrade test-kubernetes slow crash \
 	simulate crash-matrix crash-cluster bench bench-nexmark bench-recovery bench-stores game-day monitoring lint types docs site screenshots lock clean
 
 help:
@@ -83,6 +83,9 @@ test-installed: setup ## install a wheel into a fresh environment and run a smal
 
 test-upgrade: setup ## let each release write pipelines, and continue them with the working tree
 	@$(BIN)/python -m pytest -m "" tests/unit/upgrade tests/integration/upgrade tests/release/upgrade $(TESTS)
+
+test-kubernetes: setup ## build the image, and upgrade, break and roll back the chart on a cluster of one node; needs root
+	@$(BIN)/python -m pytest -m "" --capture no tests/release/kubernetes/test_node.py $(TESTS)
 
 slow: setup ## run state machines of 10,000 steps and hundreds of random kills (see also: make crash)
 	@$(BIN)/python -m pytest -m slow --timeout 3600 tests $(addprefix --ignore ,$(CRASH_TESTS)) $(TESTS)

@@ -23,10 +23,10 @@ _SHUTDOWN_S = 2
 
 
 def create_app(agent: Agent, token: str, *routers: APIRouter) -> FastAPI:
-    """The agent's FastAPI app: `/live` and `/ready`, and the `routers`, which need a bearer token."""
+    """The agent's FastAPI app: `/live`, `/ready` and `/resumed`, and the `routers`, which need a bearer token."""
     app = FastAPI(openapi_url=None)
 
-    # These two run on the event loop, because reads can occupy every worker thread.
+    # These run on the event loop, because reads can occupy every worker thread.
     @app.get("/live")
     async def live() -> JSONResponse:
         return JSONResponse({"live": (is_live := agent.is_live)}, 200 if is_live else 503)
@@ -34,6 +34,10 @@ def create_app(agent: Agent, token: str, *routers: APIRouter) -> FastAPI:
     @app.get("/ready")
     async def ready() -> JSONResponse:
         return JSONResponse({"ready": (is_ready := agent.is_ready)}, 200 if is_ready else 503)
+
+    @app.get("/resumed")
+    async def resumed() -> JSONResponse:
+        return JSONResponse({"resumed": (has_resumed := agent.has_resumed)}, 200 if has_resumed else 503)
 
     for router in routers:
         app.include_router(router)

@@ -21,6 +21,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from ops.agent import actions
 from ops.agent.maintenance import Maintenance
 from ops.agent.memory import MemoryGuard
+from ops.agent.resumption import TIMEOUT_S, Resumption
 from ops.agent.takeover import Takeover
 from ops.agent.watcher import END_S, POLL_S, Watcher
 from ops.drivers import control
@@ -32,7 +33,14 @@ from ops.mailbox.tables import END, LAUNCH, LOG, METRICS, Mailbox, RequestRow
 from pipelines.config.settings import Settings
 from pipelines.driver.lease import RENEWAL_SHARE
 from pipelines.host.processes import UNDER_AGENT
-from pipelines.metastore.agents import SILENT_S, AgentRow, assigned_agents, record_maintenance, record_memory
+from pipelines.metastore.agents import (
+    SILENT_S,
+    AgentRow,
+    assigned_agents,
+    find_agent,
+    record_maintenance,
+    record_memory,
+)
 from pipelines.metastore.database import one_connection, unavailable, with_own_pool
 from pipelines.metastore.registry import Registry
 from pipelines.metrics.endpoint import local_targets, targets_folder
@@ -57,9 +65,18 @@ class Agent:
     """Runs this process as an agent of the group that `settings.agent` names.
 
     `name` defaults to the group's name. `url` is where other machines reach the agent's HTTP endpoint, if it has one.
+    `resume_timeout_s` limits the wait of `has_resumed`.
     """
 
-    def __init__(self, settings: Settings, registry: Registry, *, name: str = "", url: str = "") -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        registry: Registry,
+        *,
+        name: str = "",
+        url: str = "",
+        resume_timeout_s: float = TIMEOUT_S,
+    ) -> None:
         # Drivers inherit it, and write it to their rows.
         os.environ[UNDER_AGENT] = self.name = name or settings.agent
         self._group, self._url = settings.agent, url
@@ -72,6 +89,7 @@ class Agent:
         self._watcher = Watcher(settings, registry, self._request, defers=lambda: not self._takeover.is_connected)
         self._memory = MemoryGuard(settings.home, Limits(memory_limit_bytes=settings.agent_memory_limit_bytes))
         self._maintenance = Maintenance(settings, self.name)
+        self._resumption = Resumption(registry, settings.home, resume_timeout_s)
         self._working: dict[int, threading.Thread] = {}
         self._is_leaving = False
         self._due: dict[Callable[[], None], float] = {}
@@ -91,14 +109,21 @@ class Agent:
         return not self._is_leaving and time.monotonic() < min(self._beat_at, self._supervised_at) + SILENT_S
 
     @property
+    def has_resumed(self) -> bool:
+        """Whether the pipelines that were healthy before this agent started have run again. It then stays so."""
+        return self._resumption.has_passed
+
+    @property
     def maintenance_errors(self) -> dict[str, str]:
         """The cause for each maintenance job whose last attempt failed."""
         return self._maintenance.errors.copy()
 
     def run(self, stop: threading.Event, *, stop_drivers: bool = False) -> None:
         """Serve until `stop` is set. Raises `InvalidConfig` if the name is in use, and `Fenced` if it is taken over."""
+        earlier = find_agent(self._registry.engine, self.name)
         if not self._acquire_name(stop):
             return
+        self._resumption.begin(self._group, earlier and earlier.heartbeat_at)
         log.info("agent is running", agent=self.name, group=self._group)
         # In its own thread, because it may wait for Kafka.
         threading.Thread(target=self._observe_others, args=(stop,), daemon=True, name="takeover").start()
@@ -128,7 +153,7 @@ class Agent:
         if time.monotonic() >= self._beat_at + SILENT_S:
             # Another process may have taken the name. The next heartbeat tells.
             return False
-        steps = {self._watcher.check: 0.0, self._dispatch: 0.0}
+        steps = {self._watcher.check: 0.0, self._dispatch: 0.0, self._resumption.check: _RETRY_S}
         steps |= {self._report: _REPORT_S, self._forget_moved: _FORGET_S, self._mailbox.remove_old: _TIDY_S}
         try:
             with one_connection(self._registry.engine):

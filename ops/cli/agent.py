@@ -62,6 +62,14 @@ def agent(
         bool,
         typer.Option("--tls", help="Serve HTTPS, with ROLLFORWARD_STORE_CERTIFICATE and ROLLFORWARD_STORE_KEY."),
     ] = False,
+    resume_timeout: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            metavar="SECONDS",
+            help="How long /resumed waits for healthy pipelines to run again. Then it fails for good.",
+        ),
+    ] = 600.0,
 ) -> None:
     """Run an agent, which starts and stops drivers on this machine for Dagster runs and commands elsewhere.
 
@@ -103,7 +111,7 @@ def agent(
             listening = stack.enter_context(listening_on(host.strip("[]"), port, option="--listen"))
             public_host = socket.gethostname() if public_host in _ANY_HOST else public_host
             url = f"{'https' if tls else 'http'}://{public_host}:{public_port or listening.getsockname()[1]}"
-            service = Agent(settings, registry, name=name, url=url)
+            service = Agent(settings, registry, name=name, url=url, resume_timeout_s=resume_timeout)
             routers = metrics_routes(settings, registry, service), store_routes(settings, registry)
             stack.enter_context(serving(create_app(service, api_token(settings)[0], *routers), listening, tls=tls))
         else:

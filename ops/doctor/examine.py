@@ -10,6 +10,7 @@ from ops.doctor.agents import agent_credentials, agents
 from ops.doctor.dependencies import dependencies
 from ops.doctor.finding import Finding, error, ok, warning
 from ops.doctor.machine import clock, machine
+from ops.doctor.servers import store_servers
 from ops.drivers import control
 from ops.observability.verdict import Health, Verdict, verdicts
 from pipelines.config.home import in_home
@@ -31,6 +32,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
         yield (error if conflict.is_essential else warning)("libraries", conflict.text, HINT)
     yield from machine(settings)
     yield from dependencies(settings)
+    yield from store_servers(settings)
     with closing(Registry(settings.metastore)) as registry:
         deployed = registry.pipeline_names()
         yield ok("metastore", f"its database answers; deployed pipelines: {len(deployed)}")

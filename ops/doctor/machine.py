@@ -71,11 +71,11 @@ def _open_files() -> Finding:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     text = f"the limit is {soft}"
     if soft < OPEN_FILES_MIN:
-        return warning(
-            "open files",
-            text,
-            f"run `ulimit -n {min(hard, 65_536)}` before starting a pipeline; RocksDB keeps many files open",
-        )
+        if hard == resource.RLIM_INFINITY or hard >= OPEN_FILES_MIN:
+            fix = f"run `ulimit -n {65_536 if hard == resource.RLIM_INFINITY else min(hard, 65_536)}` before starting a pipeline"
+        else:
+            fix = f"raise the hard limit, which is {hard}, with LimitNOFILE of the service or of the container runtime"
+        return warning("open files", text, f"{fix}; RocksDB keeps many files open")
     return ok("open files", text)
 
 

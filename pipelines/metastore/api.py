@@ -63,7 +63,7 @@ FOLLOW_S = 0.5
 # Polling the log takes milliseconds. If no poll has finished for this long, the definitions may be stale.
 FRESH_S = 10.0
 # The paths, and the path prefixes, that need no token.
-OPEN, OPEN_FOLDERS = ("/live", "/ready", "/docs", "/openapi.json"), ("/static/", "/docs/runbooks/")
+OPEN, OPEN_FOLDERS = ("/live", "/ready", "/resumed", "/docs", "/openapi.json"), ("/static/", "/docs/runbooks/")
 # The status page's path, and the key in its request's scope that says whether the token is the API token.
 PAGE, HAS_API_TOKEN = "/", "rollforward.has_api_token"
 # The other paths that the read-only token may GET. None may return records, code or error messages, which can quote both.

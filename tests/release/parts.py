@@ -154,6 +154,10 @@ def _named_tests():
             _tests("production", *(f"{REHEARSAL}::{test}" for test in _SHORT_REHEARSAL)),
             needs=(ROOT_USER, "systemd-analyze"),
         ),
+        replace(
+            _tests("kubernetes", "tests/release/kubernetes/test_node.py"),
+            needs=(ROOT_USER, "buildah", "containerd", "debootstrap"),
+        ),
         _tests("game-day-short", "tests/unit/game_day/test_game_day.py::test_a_short_day_ends_with_exact_results"),
     ]
 

@@ -8,12 +8,13 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The content of rollforward.toml, in a ConfigMap. The chart adds `store_server_addresses` and Spark's pod settings.
+# The content of rollforward.toml. The chart adds `store_server_addresses` and Spark's pod settings.
 settings:
   # Required.
   bootstrap_servers: ""
   # Required: an s3://, gs://, az:// or abfss:// URL.
   snapshot_url: ""
+  # Set `checkpoint_url` too, to an s3a:// URL, before you start a script. Otherwise Spark's checkpoints are on an agent's volume.
   # The agents' group.
   agent: main
   # A SQL pipeline then has no executor pods until a batch needs Spark.
@@ -41,6 +42,8 @@ agent:
     requests: {cpu: "1", memory: 6Gi}
     limits: {memory: 6Gi}
   storage: {size: 10Gi, className: ""}
+  # How long a new agent waits for the pipelines to run again. After that, an upgrade replaces no other agent.
+  resumeTimeoutSeconds: 600
   # Added to the pod's specification, for example nodeSelector, tolerations or priorityClassName.
   pod: {}
 

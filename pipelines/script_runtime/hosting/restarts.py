@@ -23,6 +23,10 @@ _VANISHES = (
     "if a restart of the agent's machine or container empties it, the pipeline does not start again; "
     "use a URL such as s3a://, or a lasting volume"
 )
+_STAYS = (
+    "no other agent can take the pipeline over, and it may not start again if that volume is lost; "
+    "before its first start, set checkpoint_url or the script's checkpointLocation to a URL such as s3a://"
+)
 _TEMPORARY_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm", "/private/tmp")
 
 
@@ -61,7 +65,7 @@ def discards_checkpoint(session: SparkSession, planned: PlannedQuery, deletions:
 
 
 def temporary_notices(session: SparkSession, planned: PlannedQuery, settings: Settings) -> list[str]:
-    """For a deploy whose driver an agent will start: a warning if the checkpoint would not outlive its container."""
+    """For a deploy whose driver an agent will start: a warning if the checkpoint is on that agent's disk."""
     name, writer = planned.record.name, planned.writer
     if not settings.agent or planned.compiled is not None or planned.record.starts_afresh:
         return []
@@ -70,8 +74,11 @@ def temporary_notices(session: SparkSession, planned: PlannedQuery, settings: Se
     # The agent's own mounts, and its default location, are not known here.
     location = own_checkpoint(session, writer) or session.conf.get("spark.sql.streaming.checkpointLocation", None)
     path = unshared_path(session, location or "", settings)
-    if path is None or not is_within(os.path.normpath(path), *_TEMPORARY_FOLDERS):
+    if path is None and (location or settings.checkpoint_url):
         return []
+    if path is None or not is_within(os.path.normpath(path), *_TEMPORARY_FOLDERS):
+        text = f"the checkpoint of {name} is on its agent's volume; {_STAYS}"
+        return [Notice(text, f"these queries have their checkpoint on their agent's volume; {_STAYS}", name)]
     text = f"the checkpoint of {name} is in the temporary folder {path}; {_VANISHES}"
     return [Notice(text, f"these queries have their checkpoint in a temporary folder; {_VANISHES}", name)]
 

@@ -73,7 +73,7 @@ def test_an_upgrade_keeps_the_secrets_and_adds_a_store_server_without_restarting
 
     namespace.install(VALUES)
     secrets, templates = state()
-    assert 4 == len(set(secrets[0].values()))
+    assert 5 == len(set(secrets[0].values()))
     settings = {**SETTINGS, "store_server_memory_bytes": 4 * 1024**3, "kafka": {"security.protocol": "SSL"}}
     namespace.install({**VALUES, "store": {"replicas": 3}})
     assert secrets == state()[0]
@@ -86,6 +86,17 @@ def test_an_upgrade_keeps_the_secrets_and_adds_a_store_server_without_restarting
     assert (4 * 1024**3, {"security.protocol": "SSL"}) == (read.store_server_memory_bytes, read.kafka)
     domain = f"rollforward-store.{namespace.name}.svc.cluster.local"
     assert [f"tls://rollforward-store-{n}.{domain}:9400" for n in range(3)] == read.store_server_addresses
+
+
+def test_a_volume_grows_by_the_guides_steps_and_otherwise_nothing_changes(namespace):
+    namespace.install(VALUES)
+    before, larger = await_pods(namespace, 5)["rollforward-store-0"], {**VALUES, "store": {"storage": {"size": "60Gi"}}}
+    with pytest.raises(AssertionError, match="kubectl delete statefulset rollforward-store --cascade=orphan"):
+        namespace.install(larger)
+    namespace.call("DELETE", "statefulsets/rollforward-store", {"propagationPolicy": "Orphan"})
+    await_("the set is gone", lambda: "rollforward-store" not in namespace.all("statefulsets"))
+    namespace.install(larger)
+    assert before["metadata"]["uid"] == namespace.all("pods")["rollforward-store-0"]["metadata"]["uid"]
 
 
 def test_with_the_users_secrets_and_without_executors_the_chart_makes_no_secret_and_no_role(namespace):
@@ -129,7 +140,7 @@ def test_cloud_storage_is_accepted_and_every_kind_of_pod_gets_the_labels(tmp_pat
     values = {"settings": SETTINGS | {"snapshot_url": url}, "podLabels": {"azure.workload.identity/use": True}}
     done = helm(tmp_path, "template", CHART, values=VALUES | values)
     assert f'snapshot_url = "{url}"' in done.stdout, done.stderr
-    assert 4 == done.stdout.count('\n        azure.workload.identity/use: "true"\n')
+    assert 5 == done.stdout.count('\n        azure.workload.identity/use: "true"\n')
 
 
 def test_numbers_and_booleans_reach_spark_and_kafka_as_text(tmp_path):

@@ -58,6 +58,16 @@ class Buildah:
         ignored = DOCKERFILE.with_suffix(".dockerignore")
         self._call(*build, "--file", DOCKERFILE, "--ignorefile", ignored, "--tag", "rollforward", ROOT)
 
+    def derive(self, tag, instructions, context):
+        """Build the image `tag` on top of `rollforward`."""
+        (self._folder / "derived").write_text(f"FROM rollforward\n{instructions}")
+        build = ["build", *self._runtime, "--pull-never", "--network", "host"]
+        self._call(*build, "--file", self._folder / "derived", "--tag", tag, context)
+
+    def export(self, image, layout, tag):
+        """Add an image to the OCI layout in a folder, where images share their layers."""
+        self._call("push", "--disable-compression", image, f"oci:{layout}:{tag}")
+
     def run(self, *words, options=()):
         """The output of a new container without capabilities, whose only network is its own loopback interface."""
         # Buildah applies the image's user, variables and working directory, but not its entry point and command.

@@ -172,8 +172,8 @@ class Namespace:
         return self.call("POST", f"serviceaccounts/{account}/token", {"spec": spec})["status"]["token"]
 
     def install(self, values):
-        """Install or upgrade the chart as the release `rollforward`."""
-        words = ("upgrade", "--install", "rollforward", CHART, "--namespace", self.name)
+        """Install or upgrade the chart as the release `rollforward`. No kubelet would run its hook."""
+        words = ("upgrade", "--install", "rollforward", CHART, "--namespace", self.name, "--no-hooks")
         done = helm(self.plane.folder, *words, values=values, kubeconfig=self.plane.kubeconfig())
         # The server's warnings about Pod Security and unknown fields go to stderr.
-        assert (0, "") == (done.returncode, done.stderr)
+        assert (0, "") == (done.returncode, done.stderr), done.stderr

@@ -173,7 +173,11 @@ class Pod:
             pod = {"apiVersion": "v1", "kind": "Pod", "name": self.name, "uid": self.metadata["uid"]}
             return {given["path"]: self._api.token(self.spec["serviceAccountName"], boundObjectRef=pod)}
         if kind == "downwardAPI":
-            return {"namespace": self._api.name}
+            values = {
+                f"metadata.annotations['{name}']": text for name, text in self.metadata.get("annotations", {}).items()
+            }
+            values["metadata.namespace"] = self._api.name
+            return {item["path"]: values[item["fieldRef"]["fieldPath"]] for item in given["items"]}
         name = given["name"]
         data = self._api.secret(name) if kind == "secret" else self._api.call("GET", f"configmaps/{name}")["data"]
         return {item["path"]: data[item["key"]] for item in given["items"]} if "items" in given else data

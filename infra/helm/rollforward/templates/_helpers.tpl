@@ -120,7 +120,12 @@ envFrom:
 - name: config
   projected:
     sources:
-      - configMap: {name: {{ $.Release.Name }}-config}
+      - downwardAPI:
+          items:
+            - {path: rollforward.toml, fieldRef: {fieldPath: "metadata.annotations['rollforward/settings']"}}
+            {{- if and $.Values.executors.enabled (eq (last .) "agent") }}
+            - {path: executor.yaml, fieldRef: {fieldPath: "metadata.annotations['rollforward/executor']"}}
+            {{- end }}
       - secret: {name: {{ include "rollforward.tls" $ }}, items: [{key: ca.crt, path: ca.crt}]}
 {{- if has (last .) (list "agent" "store") }}
 - name: tls
@@ -178,7 +183,15 @@ spec:
 {{- define "rollforward.statefulSet" -}}
 {{- $ := first . -}}
 {{- $own := index $.Values (last .) -}}
-serviceName: {{ $.Release.Name }}-{{ last . }}
+{{- $name := printf "%s-%s" $.Release.Name (last .) -}}
+{{- with lookup "apps/v1" "StatefulSet" $.Release.Namespace $name }}
+  {{- $size := (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}
+  {{- /* Kubernetes would reject only this object, after Helm has changed the others. It may respell other units. */}}
+  {{- if and (regexMatch "^[0-9]+Gi$" $size) (regexMatch "^[0-9]+Gi$" (toString $own.storage.size)) (ne $size (toString $own.storage.size)) }}
+    {{- fail (printf "the volumes of %s have the size %s: grow its claims, run `kubectl delete statefulset %s --cascade=orphan`, and upgrade again" $name $size $name) }}
+  {{- end }}
+{{- end -}}
+serviceName: {{ $name }}
 replicas: {{ $own.replicas }}
 podManagementPolicy: Parallel
 selector:

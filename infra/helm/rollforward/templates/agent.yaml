@@ -11,8 +11,7 @@ spec:
   template:
     metadata:
       labels: {{- include "rollforward.podLabels" $agent | nindent 8 }}
-      annotations:
-        checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
+      annotations: {{- include "rollforward.files" $agent | nindent 8 }}
     spec:
       {{- include "rollforward.pod" $agent | nindent 6 }}
       # Drivers finish their batches and take snapshots.
@@ -27,6 +26,7 @@ spec:
             - --listen=$(POD_IP):8089
             - --advertise=$(ROLLFORWARD_POD_NAME).{{ include "rollforward.domain" $agent }}
             - --tls
+            - --resume-timeout={{ .Values.agent.resumeTimeoutSeconds }}
           env:
             {{- include "rollforward.env" . | nindent 12 }}
             {{- include "rollforward.controlEnv" . | nindent 12 }}
@@ -46,7 +46,8 @@ spec:
           ports:
             - {name: https, containerPort: 8089}
           startupProbe: {httpGet: {path: /live, port: https, scheme: HTTPS}, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 90}
-          readinessProbe: {httpGet: {path: /ready, port: https, scheme: HTTPS}, periodSeconds: 5, timeoutSeconds: 5}
+          # A rolling update waits until the pipelines that were healthy run again.
+          readinessProbe: {httpGet: {path: /resumed, port: https, scheme: HTTPS}, periodSeconds: 5, timeoutSeconds: 5}
           # A restart ends all of the agent's drivers.
           livenessProbe: {httpGet: {path: /live, port: https, scheme: HTTPS}, periodSeconds: 15, timeoutSeconds: 10, failureThreshold: 8}
           resources: {{ toJson .Values.agent.resources }}

@@ -21,8 +21,7 @@ spec:
   template:
     metadata:
       labels: {{- include "rollforward.podLabels" $api | nindent 8 }}
-      annotations:
-        checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
+      annotations: {{- include "rollforward.files" $api | nindent 8 }}
     spec:
       {{- include "rollforward.pod" $api | nindent 6 }}
       # Requests in flight get `request_timeout_s`.

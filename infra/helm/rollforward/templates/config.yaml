@@ -1,4 +1,4 @@
-{{- $settings := deepCopy .Values.settings }}
+{{- $settings := .Values.settings }}
 {{- $_ := required "set settings.bootstrap_servers to your Kafka brokers" $settings.bootstrap_servers }}
 {{- if not (regexMatch "^(s3|gs|az|abfss)://" (toString $settings.snapshot_url)) }}
   {{- fail "set settings.snapshot_url to an s3://, gs://, az:// or abfss:// URL, which every store server can reach" }}
@@ -18,46 +18,14 @@
 {{- end }}
 {{- if lt (int .Values.store.replicas) 1 }}{{ fail "store.replicas must be at least 1" }}{{ end }}
 
-{{- $servers := list }}
-{{- range until (int .Values.store.replicas) }}
-  {{- $servers = append $servers (printf "tls://%s-store-%d.%s:9400" $.Release.Name . (include "rollforward.domain" (list $ "store"))) }}
-{{- end }}
-{{- $_ = set $settings "store_server_addresses" $servers }}
-{{- if .Values.executors.enabled }}
-  {{- $_ = set $settings "spark_conf" (merge (dict
-    "spark.kubernetes.namespace" .Release.Namespace
-    "spark.kubernetes.container.image" (include "rollforward.image" .)
-    "spark.kubernetes.container.image.pullPolicy" .Values.image.pullPolicy
-    "spark.kubernetes.executor.podTemplateFile" "/etc/rollforward/executor.yaml"
-    "spark.kubernetes.executor.podTemplateContainerName" "executor"
-  ) ($settings.spark_conf | default dict)) }}
-{{- end }}
+{{- /* Dagster's pods mount it. So do the pods of 0.7.0, until an upgrade has replaced them. */}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ .Release.Name }}-config
   labels: {{- include "rollforward.labels" . | nindent 4 }}
 data:
-  rollforward.toml: | {{- toToml $settings | nindent 4 }}
+  rollforward.toml: | {{- include "rollforward.settings" . | nindent 4 }}
   {{- if .Values.executors.enabled }}
-  {{- $executor := list . "executor" }}
-  executor.yaml: |
-    apiVersion: v1
-    kind: Pod
-    metadata:
-      labels: {{- include "rollforward.podLabels" $executor | nindent 8 }}
-    spec:
-      {{- include "rollforward.pod" $executor | nindent 6 }}
-      containers:
-        - {{- include "rollforward.container" $executor | nindent 10 }}
-          args: [python, -m, pipelines.spark.executor]
-          # Spark downloads a script's jars and files into it.
-          workingDir: /data
-          env: {{- include "rollforward.env" . | nindent 12 }}
-          volumeMounts:
-            - {name: spark-local-dir-1, mountPath: /data}
-            {{- include "rollforward.volumeMounts" $executor | nindent 12 }}
-      volumes:
-        - {name: spark-local-dir-1, emptyDir: {}}
-        {{- include "rollforward.volumes" $executor | nindent 8 }}
+  executor.yaml: | {{- include "rollforward.executor" . | nindent 4 }}
   {{- end }}

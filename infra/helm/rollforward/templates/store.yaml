@@ -11,9 +11,7 @@ spec:
   template:
     metadata:
       labels: {{- include "rollforward.podLabels" $store | nindent 8 }}
-      annotations:
-        # Not of the ConfigMap, so that adding a server does not restart the others.
-        checksum/settings: {{ toJson .Values.settings | sha256sum }}
+      annotations: {{- include "rollforward.files" $store | nindent 8 }}
     spec:
       {{- include "rollforward.pod" $store | nindent 6 }}
       terminationGracePeriodSeconds: 30

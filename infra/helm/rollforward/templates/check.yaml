@@ -1,0 +1,38 @@
+{{- /* The new image reads the new settings before an upgrade changes anything. It mounts nothing of the release. */}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ .Release.Name }}-check-settings
+  labels: {{- include "rollforward.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  # An image that cannot be pulled never fails by itself.
+  activeDeadlineSeconds: 600
+  template:
+    metadata:
+      labels: {{- include "rollforward.podLabels" (list . "check-settings") | nindent 8 }}
+      annotations: {{- include "rollforward.files" (list . "api") | nindent 8 }}
+    spec:
+      {{- omit (include "rollforward.pod" (list . "api") | fromYaml) "serviceAccountName" "affinity" | toYaml | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        - {{- include "rollforward.container" (list . "check-settings") | nindent 10 }}
+          args: [python, -m, ops.machine.check_settings]
+          env:
+            - {name: ROLLFORWARD_CONFIG, value: /etc/rollforward/rollforward.toml}
+            - name: ROLLFORWARD_METASTORE_URL
+              valueFrom: {secretKeyRef: {name: {{ quote .Values.metastore.secret }}, key: {{ quote .Values.metastore.key }}}}
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+            limits: {memory: 512Mi}
+          volumeMounts:
+            - {name: config, mountPath: /etc/rollforward, readOnly: true}
+      volumes:
+        - name: config
+          downwardAPI:
+            items:
+              - {path: rollforward.toml, fieldRef: {fieldPath: "metadata.annotations['rollforward/settings']"}}

@@ -1,0 +1,100 @@
+"""Tells a rolling update whether the pipelines that were healthy before this agent started are running again.
+
+It waits for all pipelines of the group, because the predecessor's may have moved. Those of other agents pass at once.
+The list stays in a file until they run, so a process that replaces this one does not take them for failing before.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+
+import structlog
+
+from infra.files import write_atomic
+from ops.drivers.driver_status import relevant_driver
+from ops.drivers.supervision import has_progressed
+from ops.mailbox.group import read_group
+from ops.observability.lag import readable_definitions
+from ops.observability.verdict import RECENT_FAILURES_MAX, RECENT_S
+from pipelines.metastore.progress import HEARTBEAT_STALE_S, progress_of
+from pipelines.metastore.registry import RUNNING, DriverRow, Registry
+from pipelines.metastore.stored_failure import failures_of
+from statestore.runtime.clock import Deadline
+
+log = structlog.get_logger()
+TIMEOUT_S = 600.0
+
+
+class Resumption:
+    """`has_passed` once the awaited pipelines run, and for good. After `timeout_s` it never passes."""
+
+    def __init__(self, registry: Registry, home: Path, timeout_s: float) -> None:
+        self.has_passed = False
+        self._registry, self._timeout_s = registry, timeout_s
+        self._file = home / "awaited-pipelines.json"
+        self._began_at = time.time()
+        self._deadline = Deadline(timeout_s)
+        # The deployment times of the awaited pipelines.
+        self._awaited: dict[str, float] = {}
+        self._has_failed = False
+
+    def begin(self, group: str, left_at: float | None) -> None:
+        """Choose the pipelines. `left_at` is the last heartbeat of this agent's previous process, if it had one."""
+        drivers, assigned = self._registry.drivers(), read_group(self._registry, group).assignments
+        for name, deployed_at in self._wanted().items():
+            driver = relevant_driver(drivers.get(name), deployed_at)
+            if left_at and name in assigned and driver is not None and _was_healthy(driver, deployed_at, left_at):
+                self._awaited[name] = deployed_at
+        if self._file.exists():
+            self._awaited = json.loads(self._file.read_text(encoding="utf-8")) | self._awaited
+        if self._awaited:
+            write_atomic(self._file, json.dumps(self._awaited))
+            log.info("waiting for pipelines to run again", pipelines=sorted(self._awaited))
+        self._deadline.restart()
+
+    def check(self) -> None:
+        """Look at the awaited pipelines once. One that was stopped or dropped meanwhile is not waited for."""
+        if self.has_passed or self._has_failed:
+            return
+        drivers = self._registry.drivers()
+        wanted = self._awaited.items() & self._wanted().items()
+        waiting = sorted(name for name, deployed_at in wanted if not self._runs(drivers.get(name), deployed_at))
+        if not waiting:
+            self._file.unlink(missing_ok=True)
+            self.has_passed = True
+        elif self._deadline.has_passed:
+            self._has_failed = True
+            log.error(
+                "pipelines that were healthy have not run again, so no further agent is replaced",
+                pipelines=waiting,
+                seconds=self._timeout_s,
+                hint="see `rollforward status`; roll back, or repair or stop them and restart this agent",
+            )
+
+    def _wanted(self) -> dict[str, float]:
+        rows, _unreadable = readable_definitions(self._registry, None)
+        return {row.name: row.deployed_at for row in rows if row.desired == RUNNING}
+
+    def _runs(self, driver: DriverRow | None, deployed_at: float) -> bool:
+        # The row of a driver that was killed with the previous agent still says that it runs.
+        if driver is None or driver.state != RUNNING or driver.heartbeat_at < self._began_at:
+            return False
+        failures = failures_of(driver, deployed_at, time.time())
+        return bool(progress_of(driver)) and has_progressed(driver) and (failures is None or failures.error is None)
+
+
+def _was_healthy(driver: DriverRow, deployed_at: float, left_at: float) -> bool:
+    """Whether the pipeline worked when the previous agent left. A kill at that time is the agent's doing."""
+    left_from = left_at - HEARTBEAT_STALE_S
+    failures = failures_of(driver, deployed_at, time.time())
+    if failures is not None:
+        has_failed = failures.since is not None and failures.since < (
+            left_from if failures.since in failures.kills else left_at
+        )
+        if has_failed or sum(left_at - RECENT_S < at < left_from for at in failures.times) >= RECENT_FAILURES_MAX:
+            return False
+    # A driver that has started since is on another agent, and has taken over any earlier error.
+    has_moved = driver.started_at > left_at
+    return has_moved or (driver.heartbeat_at >= left_from and bool(progress_of(driver)) and has_progressed(driver))

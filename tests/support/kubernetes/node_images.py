@@ -1,0 +1,37 @@
+"""The images of the test on a node. All but the first are made from it, so they share its large layers."""
+
+import subprocess
+
+from tests import ROOT
+from tests.support.kubernetes.buildah import Buildah
+
+REPOSITORY = "localhost/rollforward"
+RELEASED = "76fae6d5"
+_DERIVED = {
+    # The code of the release, with today's libraries.
+    "released": """USER root
+COPY . /tmp/released
+RUN pip install --no-cache-dir --no-deps --force-reinstall /tmp/released
+USER 10001:10001
+RUN python -m ops.machine.warm_up
+""",
+    "other": "USER root\nRUN touch /opt/other\nUSER 10001:10001\n",
+    # Agents, store servers and the API start in it, but no script does.
+    "broken": "USER root\nRUN rm -r /usr/lib/jvm\nUSER 10001:10001\n",
+    "pause": 'ENTRYPOINT ["tini", "--", "sleep", "infinity"]\nCMD []\n',
+}
+
+
+def build_images(folder):
+    """Build the tags `current` and those of `_DERIVED`. Returns their OCI layout, and the files of the release."""
+    layout, released = folder / "layout", folder / "released"
+    released.mkdir()
+    archive = subprocess.run(["git", "archive", RELEASED], cwd=ROOT, capture_output=True, check=True).stdout
+    subprocess.run(["tar", "--extract", "--directory", released], input=archive, check=True)
+    buildah = Buildah(folder)
+    buildah.build()
+    buildah.export("rollforward", layout, "current")
+    for tag, instructions in _DERIVED.items():
+        buildah.derive(tag, instructions, released)
+        buildah.export(tag, layout, tag)
+    return layout, released
