@@ -17,14 +17,17 @@ from ops.drivers.driver_status import relevant_driver
 from ops.drivers.supervision import has_progressed
 from ops.mailbox.group import read_group
 from ops.observability.lag import readable_definitions
-from ops.observability.verdict import RECENT_FAILURES_MAX, RECENT_S
-from pipelines.metastore.progress import HEARTBEAT_STALE_S, progress_of
+from pipelines.metastore.progress import progress_of
 from pipelines.metastore.registry import RUNNING, DriverRow, Registry
 from pipelines.metastore.stored_failure import failures_of
 from statestore.runtime.clock import Deadline
 
 log = structlog.get_logger()
 TIMEOUT_S = 600.0
+# An error this shortly before an agent leaves may be the upgrade's doing, which also replaces the store servers.
+_UPGRADE_S = 120.0
+# An agent that was away for longer has been added again, and not replaced.
+_AWAY_S_MAX = 3600.0
 
 
 class Resumption:
@@ -43,6 +46,8 @@ class Resumption:
     def begin(self, group: str, left_at: float | None) -> None:
         """Choose the pipelines. `left_at` is the last heartbeat of this agent's previous process, if it had one."""
         drivers, assigned = self._registry.drivers(), read_group(self._registry, group).assignments
+        if left_at is not None and left_at < self._began_at - _AWAY_S_MAX:
+            left_at = None
         for name, deployed_at in self._wanted().items():
             driver = relevant_driver(drivers.get(name), deployed_at)
             if left_at and name in assigned and driver is not None and _was_healthy(driver, deployed_at, left_at):
@@ -86,15 +91,12 @@ class Resumption:
 
 
 def _was_healthy(driver: DriverRow, deployed_at: float, left_at: float) -> bool:
-    """Whether the pipeline worked when the previous agent left. A kill at that time is the agent's doing."""
-    left_from = left_at - HEARTBEAT_STALE_S
+    """Whether the pipeline worked until the upgrade, at which the previous agent has left."""
+    began_at = left_at - _UPGRADE_S
     failures = failures_of(driver, deployed_at, time.time())
-    if failures is not None:
-        has_failed = failures.since is not None and failures.since < (
-            left_from if failures.since in failures.kills else left_at
-        )
-        if has_failed or sum(left_at - RECENT_S < at < left_from for at in failures.times) >= RECENT_FAILURES_MAX:
-            return False
-    # A driver that has started since is on another agent, and has taken over any earlier error.
-    has_moved = driver.started_at > left_at
-    return has_moved or (driver.heartbeat_at >= left_from and bool(progress_of(driver)) and has_progressed(driver))
+    if failures is not None and failures.since is not None and failures.since < began_at:
+        return False
+    # A driver that has started since has taken over any earlier error.
+    if driver.started_at > began_at:
+        return True
+    return driver.heartbeat_at >= began_at and bool(progress_of(driver)) and has_progressed(driver)

@@ -123,7 +123,7 @@ class Agent:
         earlier = find_agent(self._registry.engine, self.name)
         if not self._acquire_name(stop):
             return
-        self._resumption.begin(self._group, earlier and earlier.heartbeat_at)
+        self._resumption.begin(self._group, None if earlier is None else earlier.heartbeat_at)
         log.info("agent is running", agent=self.name, group=self._group)
         # In its own thread, because it may wait for Kafka.
         threading.Thread(target=self._observe_others, args=(stop,), daemon=True, name="takeover").start()

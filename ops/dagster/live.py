@@ -110,7 +110,7 @@ def _job_events(
     if verdict.health is Health.FAILING:
         # Dagster draws every materialization as a success, so only a new cause gets one. The check shows the rest.
         cause = status.STATUS if verdict.failure is None else status.ERROR
-        is_same = without_numbers(values.get(cause)) == without_numbers(last.values.get(cause))
+        is_same = without_numbers(str(values.get(cause))) == without_numbers(str(last.values.get(cause)))
         changed, lag_is_due = not is_same or status.REVISION in differing, False
     # Dagster hides a check without a run that is stored in the same second as a run's materialization.
     after_run = check is not None and check.in_run

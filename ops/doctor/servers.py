@@ -28,4 +28,6 @@ def store_servers(settings: Settings) -> Iterator[Finding]:
     if active:
         yield ok(_WHAT, f"{active} of {len(members)} can take tasks")
     else:
-        yield error(_WHAT, f"none of {len(members)} can take tasks", "see `rollforward servers list`; start or undrain one")
+        yield error(
+            _WHAT, f"none of {len(members)} can take tasks", "see `rollforward servers list`; start or undrain one"
+        )

@@ -140,7 +140,10 @@ class _Seen:
     def failure(self, *, is_new: bool) -> str:
         """The report of the revision's failure; empty if it has had none that counts."""
         verdict = self.verdict
-        if self.has_failed_write or (verdict.health is Health.FAILING and verdict.failure_times):
+        # A retry has an error of this revision before it counts as a failure.
+        revision = verdict.failure and verdict.failure.error.revision
+        is_own = bool(verdict.failure_times) or (revision or 0) >= self._row.revisions[-1].number
+        if self.has_failed_write or (verdict.health is Health.FAILING and is_own):
             return report_text(verdict)
         if verdict.failure_times and (is_new or verdict.recent_failures >= RECENT_FAILURES_MAX):
             return self._past_failure()
@@ -148,7 +151,7 @@ class _Seen:
 
     def _past_failure(self) -> str:
         stored = stored_failure(self._driver, self._row.deployed_at)
-        error = stored and (stored.error or stored.past_error)
+        error = None if stored is None else stored.error or stored.past_error
         opening = wrapped(f"{self._row.name} has failed in revision {self._row.revision}, and was restarted.")
         return opening if error is None else f"{opening}\n{error_text(error, indent=2)}"
 

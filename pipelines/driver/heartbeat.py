@@ -23,7 +23,7 @@ from pipelines.driver.lease import Lease
 from pipelines.driver.reporter import ReportQueue
 from pipelines.host.error_record import ErrorRecord, storable_text
 from pipelines.host.processes import own_agent, started_of
-from pipelines.metastore.progress import HAS_ALL_QUERIES, IS_STOPPING, Condition, Trouble, facts_in, judge
+from pipelines.metastore.progress import HAS_ALL_QUERIES, IS_STOPPING, LATE_S, Condition, Trouble, facts_in, judge
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, Registry
 from pipelines.metastore.stored_failure import StoredFailure, inherited
@@ -63,6 +63,8 @@ class Heartbeat:
         # The failures that no heartbeat has stored yet, with their times.
         self._new_failures: deque[tuple[ErrorRecord, float]] = deque()
         self._fatal: ErrorRecord | None = None
+        # When this driver first met the error that is not over yet, and whether it has counted that.
+        self._failing_since, self._has_counted = math.inf, False
         self._troubles = troubles
         self._progress = progress
         self._pipeline = pipeline
@@ -254,16 +256,21 @@ class Heartbeat:
         )
 
     def _follow_failure(self, state: str, progress: dict[str, Any], cause: ErrorRecord | None) -> None:
-        process, failure = self._process["process_started"], self._failure
+        process, failure, now = self._process["process_started"], self._failure, time.time()
         queries = facts_in(progress)
         hangs = (ErrorRecord("", each.hang_text, each.query) for each in queries if judge(each) is Condition.HUNG)
-        cause = cause or next(hangs, None)
-        has_new = bool(self._new_failures)
+        hang, has_new = next(hangs, None), bool(self._new_failures)
         while self._new_failures:
             error, at = self._new_failures.popleft()
-            failure = failure.with_error(_storable(error), raised_by=process, now=at, is_new=True)
-        if cause is not None:
-            failure = failure.with_error(_storable(cause), raised_by=process, now=time.time())
+            failure = failure.with_error(_storable(error), raised_by=process, now=at, counts=True)
+            self._has_counted = True
+        if (cause := cause or hang) is not None:
+            self._failing_since = min(self._failing_since, now)
+            # A batch is also retried at each planned restart of a store server or a broker.
+            is_serious = bool(hang or self._fatal) or self._ended.is_set() or now >= self._failing_since + LATE_S
+            counts = is_serious and not self._has_counted
+            failure = failure.with_error(_storable(cause), raised_by=process, now=now, counts=counts)
+            self._has_counted |= counts
         elif state == FINISHED:
             failure = failure.without_error()
         # A stop also ends the retries of a batch that has not finished.
@@ -271,6 +278,8 @@ class Heartbeat:
             progressed = {facts.query: facts.has_progressed for facts in queries}
             if failure.is_over(progressed, is_running=state == RUNNING, has_all=progress.get(HAS_ALL_QUERIES, True)):
                 failure = failure.without_error()
+        if failure.error is None:
+            self._failing_since, self._has_counted = math.inf, False
         self._failure = failure
 
     def _poll_requests(self) -> None:

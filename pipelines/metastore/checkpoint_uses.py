@@ -41,6 +41,7 @@ class CheckpointUse:
     start_id: that of the query's last start, if its sink has no log. It is stored before the start reaches Spark.
     rebuilt_as: the last batch id that a driver has given it in a rebuild. A copy that ends earlier is outdated.
     is_suspect: `recover` has asked the next start to check its state.
+    root: a hash of the default location below which it is. Empty if the script names its location.
     """
 
     state: str = IN_USE
@@ -51,6 +52,7 @@ class CheckpointUse:
     start_id: str = ""
     rebuilt_as: int | None = None
     is_suspect: bool = False
+    root: str = ""
 
 
 Uses = Mapping[str, CheckpointUse]

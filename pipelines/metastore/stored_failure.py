@@ -32,7 +32,7 @@ class StoredFailure:
     error: the latest one, until the queries in `owing` have made progress again. It may be of an earlier revision.
     since: the time of the first error after the last progress.
     raised_by: the `process_started` of the driver that had the error.
-    times: those of the revision's latest failures, oldest first.
+    times: those of the revision's latest failures, oldest first. A retry that succeeds within a minute is none.
     kills: those among them at which a driver ended without recording an error.
     past_error: the revision's latest error, once that is over.
     """
@@ -48,16 +48,15 @@ class StoredFailure:
     kills: tuple[float, ...] = ()
     past_error: ErrorRecord | None = None
 
-    def with_error(self, error: ErrorRecord, *, raised_by: float, now: float, is_new: bool = False) -> StoredFailure:
-        """With this as the latest error. Unless it `is_new`, one that continues the driver's last is not counted."""
-        is_new = is_new or self.error is None or self.raised_by != raised_by
+    def with_error(self, error: ErrorRecord, *, raised_by: float, now: float, counts: bool = False) -> StoredFailure:
+        """With this as the latest error. If it `counts`, it is one more of the `times`."""
         return replace(
             self,
             error=replace(error, revision=self.revision),
             since=self.since or now,
             raised_by=raised_by,
             owing=tuple(sorted({*self._owing, error.query})),
-            times=(*self.times, now)[-_TIMES_KEPT:] if is_new else self.times,
+            times=(*self.times, now)[-_TIMES_KEPT:] if counts else self.times,
             past_error=None,
         )
 
@@ -92,7 +91,7 @@ class StoredFailure:
         """Fields of a later release are ignored."""
         known = {field.name: stored[field.name] for field in fields(cls) if field.name in stored}
         errors = {name: ErrorRecord.from_json(known[name]) for name in ("error", "past_error") if known.get(name)}
-        lists = {name: tuple(known[name]) for name in ("owing", "times", "kills") if name in known}
+        lists: dict[str, Any] = {name: tuple(known[name]) for name in ("owing", "times", "kills") if name in known}
         values: dict[str, Any] = {**known, **errors, **lists}
         return cls(**values)
 
@@ -123,7 +122,7 @@ def failures_of(driver: DriverRow | None, deployed_at: float, now: float) -> Sto
         return stored
     stored = stored or StoredFailure(deployed_at, driver.revision)
     error = ErrorRecord.from_text(text)
-    stored = stored.with_error(error, raised_by=driver.process_started, now=driver.heartbeat_at, is_new=True)
+    stored = stored.with_error(error, raised_by=driver.process_started, now=driver.heartbeat_at, counts=True)
     if driver.state in _WITH_ERROR:
         return stored
     owing = tuple(sorted({*stored.owing, *(facts.query for facts in progress_of(driver))}))

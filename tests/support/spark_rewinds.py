@@ -43,7 +43,8 @@ class SparkJob(ScriptPipeline):
 
     def writer(self, expression="int(id)"):
         writer = self.source().selectExpr(f"{expression} AS n", *self.other_columns).writeStream.queryName(QUERY)
-        writer.option("checkpointLocation", str(self.checkpoint))
+        if self.checkpoint is not None:
+            writer.option("checkpointLocation", str(self.checkpoint))
         if callable(self.sink):
             return writer.foreachBatch(self.sink)
         return writer.format(self.sink).option("path", str(self.output))

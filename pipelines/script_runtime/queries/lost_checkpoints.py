@@ -35,6 +35,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.standing_warnings import LOST_CHECKPOINT, StandingWarning, StandingWarnings
 from pipelines.metastore.statement import report_checkpoint
 from pipelines.metastore.validate import deployed_body
+from pipelines.plan.refs import CheckpointRef
 from pipelines.script_runtime.queries.locations import absolute_refs
 from pipelines.script_runtime.queries.new_start import harm_of_new_start
 from pipelines.script_runtime.queries.own_deletions import OwnDeletions
@@ -89,6 +90,7 @@ class LostCheckpoints:
         if last_planned(session, location) >= 0:
             self._repair(session, planned, folder)
             return None
+        self._require_same_root(frame, planned, folder)
         if not self._had_batches(session, planned, folder):
             return None
         if not (harm := harm_of_new_start(frame, planned.writer)):
@@ -104,6 +106,37 @@ class LostCheckpoints:
         if inexact is not None:
             raise self._missed(planned, folder, f"the query's checkpoint is gone, and a new start {harm}", inexact)
         return None
+
+    def _require_same_root(self, frame: DataFrame, planned: PlannedQuery, folder: Folder) -> None:
+        """Raise `InvalidInput` if the query's checkpoint is missing only because a setting has moved its location."""
+        name, root = planned.record.name, self._root(frame.sparkSession, planned)
+        use, record = self._use(name), self._records.get(name)
+        if record is None or not root:
+            return
+        # Only the definition knows where an earlier release has kept it.
+        earlier = use.root if use.root or use.location else _root_of(record.used.checkpoint)
+        if earlier in ("", root) or self._last_active_at(record) * 1000 <= record.fresh_at_ms:
+            return
+        if harm := harm_of_new_start(frame, planned.writer):
+            self._store(name, replace(use, root=earlier))
+            raise CheckpointUnusable(
+                f"the default location of checkpoints has changed, and a new start {harm}",
+                query=name,
+                location=self._shown(folder),
+                hint="set checkpoint_url back, or copy the query's checkpoint to this location; "
+                f"or, to accept a new start, deploy with `--replace --start-fresh {name}`",
+            )
+
+    def _root(self, session: SparkSession, planned: PlannedQuery) -> str:
+        refs = absolute_refs(session, planned, self._row.name, self._settings).masked(self._secrets.masked)
+        return _root_of(refs.checkpoint)
+
+    def _last_active_at(self, record: QueryRecord) -> float:
+        """The last Unix time at which the query is known to have run; 0 if it never has."""
+        reports = self._registry.last_batches(self._row.name, record.name, limit=1)
+        position = read_positions(self._registry.engine, self._row).get(record.name)
+        times = [report.finished_at for report in reports] + ([position.at] if position and position.offsets else [])
+        return max([*times, self._use(record.name).since])
 
     def _repair(self, session: SparkSession, planned: PlannedQuery, folder: Folder) -> None:
         """Rebuild a checkpoint that has batches if it is damaged, or raise `InvalidInput`."""
@@ -203,7 +236,7 @@ class LostCheckpoints:
                 (before.since, before.rebuilt_as) if before.query_id == query_id else (time.time(), None)
             )
             use = CheckpointUse(IN_USE, _hashed(url), query_id, since, start_id=before.start_id, rebuilt_as=rebuilt_as)
-            self._report(name, use)
+            self._report(name, replace(use, root=self._root(session, planned)))
             self._urls[name] = url
         self.deletions.started(url)
 
@@ -311,6 +344,10 @@ class LostCheckpoints:
             return ""
         at = datetime.fromtimestamp((point.at_ms + 999) // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
         return f"`rollforward rewind {self._row.name} --query {record.name} --at {at}`"
+
+
+def _root_of(checkpoint: CheckpointRef | None) -> str:
+    return _hashed(checkpoint.path) if checkpoint is not None and checkpoint.is_default else ""
 
 
 def _has_harmless_sink(planned: PlannedQuery) -> bool:

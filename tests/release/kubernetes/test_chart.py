@@ -140,7 +140,12 @@ def test_cloud_storage_is_accepted_and_every_kind_of_pod_gets_the_labels(tmp_pat
     values = {"settings": SETTINGS | {"snapshot_url": url}, "podLabels": {"azure.workload.identity/use": True}}
     done = helm(tmp_path, "template", CHART, values=VALUES | values)
     assert f'snapshot_url = "{url}"' in done.stdout, done.stderr
-    assert 5 == done.stdout.count('\n        azure.workload.identity/use: "true"\n')
+    assert 4 == done.stdout.count('\n        azure.workload.identity/use: "true"\n')
+
+
+def test_values_that_are_reused_from_0_7_0_lack_the_resume_timeout(tmp_path):
+    done = helm(tmp_path, "template", CHART, values={**VALUES, "agent": {"resumeTimeoutSeconds": None}})
+    assert "--resume-timeout=600\n" in done.stdout, done.stderr
 
 
 def test_numbers_and_booleans_reach_spark_and_kafka_as_text(tmp_path):

@@ -138,17 +138,21 @@ def roll_a_broken_image_back(site):
     one_job_on_each_agent(site)
     site.await_exact()
     before = identities(site, "agent")[AGENTS[0]]
-    assert site.upgrade("broken", "--set=agent.resumeTimeoutSeconds=30", "--timeout=150s", check=False).returncode
+    assert site.upgrade("broken", "--set=agent.resumeTimeoutSeconds=30", "--timeout=90s", check=False).returncode
 
     def has_given_up():
         return "no further agent is replaced" in site.node.kubectl("logs", AGENTS[1], check=False)
 
-    await_("the new agent gives up", has_given_up, 300, tail=site.tail, every_s=3)
+    await_("the new agent gives up", has_given_up, 120, tail=site.tail, every_s=3)
+
     # The other agent's next driver still has the old settings, and executors of the old image.
-    executors = site.pods("executor").keys()
+    def executors():
+        return {name: pod for name, pod in site.pods("executor").items() if "-saves-" in name}
+
+    earlier = executors().keys()
     kill_driver(site, "saves")
-    await_("new executors", lambda: site.pods("executor").keys() - executors, 300, tail=site.tail, every_s=3)
-    assert {"other"} == tags(site, "executor")
+    await_("new executors", lambda: executors().keys() - earlier, 300, tail=site.tail, every_s=3)
+    assert {f"{REPOSITORY}:other"} == {pod["spec"]["containers"][0]["image"] for pod in executors().values()}
     site.helm("rollback", "rollforward")
     assert before == identities(site, "agent")[AGENTS[0]]
 

@@ -16,7 +16,7 @@ USER 10001:10001
 RUN python -m ops.machine.warm_up
 """,
     "other": "USER root\nRUN touch /opt/other\nUSER 10001:10001\n",
-    # Agents, store servers and the API start in it, but no script does.
+    # Agents, store servers and the API start in it, but no executor does.
     "broken": "USER root\nRUN rm -r /usr/lib/jvm\nUSER 10001:10001\n",
     "pause": 'ENTRYPOINT ["tini", "--", "sleep", "infinity"]\nCMD []\n',
 }

@@ -147,6 +147,16 @@ def test_errors_kills_and_failed_starts_count_for_fifteen_minutes_and_not_while_
     assert (0, 0) == gauges()
 
 
+def test_a_retry_is_failing_at_once_and_counts_only_if_it_lasts(world, start, gauges, wait, monkeypatch):
+    driver = start({"hourly": True}, troubles=lambda: [(Trouble.RETRYING, "a store server is restarting")])
+    assert ((1, 0), Result.FAILED) == (gauges(), wait().result)
+    monkeypatch.setattr("pipelines.driver.heartbeat.LATE_S", 0)
+    beat(world, driver)
+    assert (1, 1) == gauges()
+    driver.end("failed", "any words", cause=TYPO)
+    assert (1, 1) == gauges()
+
+
 def test_the_record_of_0_7_0_is_read():
     stored = {"deployed_at": 1, "revision": 2, "revision_at": 3, "error": TYPO.to_json(), "since": 4, "raised_by": 5}
     found = StoredFailure.from_json(stored)

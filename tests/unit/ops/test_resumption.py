@@ -53,9 +53,20 @@ def test_it_waits_for_a_batch_and_then_stays_passed(world, start, new_agent, is_
     assert passes(probe)
 
 
-def test_a_pipeline_that_was_failing_does_not_block_it(start, new_agent):
+def test_failures_that_are_over_do_not_exempt_a_pipeline(world, start, new_agent):
+    driver = start({"q": True})
+    for _ in range(3):
+        driver.query_failed(ERROR)
+    beat(world, driver)
+    beat(world, driver)
+    driver.end("stopped", "")
+    assert not passes(new_agent(time.time() + 119))
+
+
+@pytest.mark.parametrize(("left_in_s", "blocks"), [(121, False), (1, True), (-30 * 86_400, False)])
+def test_a_failing_pipeline_blocks_it_only_if_the_upgrade_may_be_the_cause(start, new_agent, left_in_s, blocks):
     start({"q": True}).end("failed", "any words", cause=ERROR)
-    assert passes(new_agent())
+    assert blocks != passes(new_agent(time.time() + left_in_s))
 
 
 def test_one_that_has_moved_and_fails_there_does_also_after_a_restart_of_the_agent(world, start, new_agent):
@@ -63,7 +74,7 @@ def test_one_that_has_moved_and_fails_there_does_also_after_a_restart_of_the_age
     left_at = time.time()
     start({"q": False}).end("failed", "any words", cause=ERROR)
     assert not passes(new_agent(left_at))
-    restarted = new_agent()
+    restarted = new_agent(time.time() + 600)
     assert not passes(restarted)
     world.log.desire("shop", "stopped")
     assert passes(restarted)

@@ -26,7 +26,7 @@ spec:
             - --listen=$(POD_IP):8089
             - --advertise=$(ROLLFORWARD_POD_NAME).{{ include "rollforward.domain" $agent }}
             - --tls
-            - --resume-timeout={{ .Values.agent.resumeTimeoutSeconds }}
+            - --resume-timeout={{ .Values.agent.resumeTimeoutSeconds | default 600 }}
           env:
             {{- include "rollforward.env" . | nindent 12 }}
             {{- include "rollforward.controlEnv" . | nindent 12 }}

@@ -14,10 +14,11 @@ spec:
   activeDeadlineSeconds: 600
   template:
     metadata:
-      labels: {{- include "rollforward.podLabels" (list . "check-settings") | nindent 8 }}
+      # Without `podLabels`: a sidecar that they inject would keep the job from ending.
+      labels: {{- include "rollforward.selector" (list . "check-settings") | nindent 8 }}
       annotations: {{- include "rollforward.files" (list . "api") | nindent 8 }}
     spec:
-      {{- omit (include "rollforward.pod" (list . "api") | fromYaml) "serviceAccountName" "affinity" | toYaml | nindent 6 }}
+      {{- omit (include "rollforward.pod" (list . "api") | fromYaml) "serviceAccountName" | toYaml | nindent 6 }}
       restartPolicy: Never
       containers:
         - {{- include "rollforward.container" (list . "check-settings") | nindent 10 }}

@@ -3,6 +3,7 @@
 import re
 import shutil
 import subprocess
+import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from unittest.mock import patch
@@ -10,14 +11,16 @@ from unittest.mock import patch
 import pytest
 from pyspark.errors import StreamingQueryException
 
-from pipelines.metastore.checkpoint_uses import Cause
-from pipelines.metastore.embedded import set_desired_state
+from pipelines.metastore.checkpoint_uses import Cause, CheckpointUse
+from pipelines.metastore.embedded import execute, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, BatchRow
 from pipelines.metastore.standing_warnings import LOST_CHECKPOINT, StandingWarnings
+from pipelines.metastore.statement import report_checkpoint
 from pipelines.script_runtime.queries.lost_checkpoints import LostCheckpoints
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
+from tests.support.batches import batch_row
 from tests.support.spark_rewinds import QUERY, SparkJob, without_last_point
 
 
@@ -98,6 +101,29 @@ def test_a_vanished_checkpoint_stops_the_query_until_a_rewind_rebuilds_it(job_of
     assert [1, 2, 3, 4] == job.numbers()
     assert metadata.replace(" ", "") == (job.checkpoint / "metadata").read_text().replace(" ", "")
     assert [] == warnings(job)
+
+
+@pytest.mark.parametrize("is_of_0_7_0", [False, True])
+def test_a_changed_checkpoint_url_fails_the_start_until_the_checkpoint_is_copied(job_of, tmp_path, is_of_0_7_0):
+    calls = Calls()
+    job = job_of(calls, checkpoint_url=str(tmp_path / "old"))
+    job.checkpoint = None
+    from_latest(job)
+    job.run()
+    job.send("1")
+    job.run()
+    if is_of_0_7_0:
+        job.registry.add_batch(batch_row(job.name, QUERY, 1, finished_at=time.time()))
+        execute(report_checkpoint(job.name, QUERY, CheckpointUse()), job.settings)
+    desire(job, STOPPED, RUNNING)
+    job.send("2")
+    job.settings = job.settings.model_copy(update={"checkpoint_url": str(tmp_path / "new")})
+    for _ in range(2):
+        with pytest.raises(InvalidInput, match="default location of checkpoints has changed, and a new start skips"):
+            job.run()
+    shutil.copytree(tmp_path / "old", tmp_path / "new", dirs_exist_ok=True)
+    job.run()
+    assert [1, 2] == [number for _, numbers in calls for number in numbers]
 
 
 @pytest.mark.full
