@@ -48,14 +48,19 @@ class Resumption:
         drivers, assigned = self._registry.drivers(), read_group(self._registry, group).assignments
         if left_at is not None and left_at < self._began_at - _AWAY_S_MAX:
             left_at = None
-        for name, deployed_at in self._wanted().items():
+        rows, _unreadable = readable_definitions(self._registry, None)
+        for name, deployed_at in ((row.name, row.deployed_at) for row in rows if row.desired == RUNNING):
             driver = relevant_driver(drivers.get(name), deployed_at)
             if left_at and name in assigned and driver is not None and _was_healthy(driver, deployed_at, left_at):
                 self._awaited[name] = deployed_at
         if self._file.exists():
             self._awaited = json.loads(self._file.read_text(encoding="utf-8")) | self._awaited
         if self._awaited:
-            write_atomic(self._file, json.dumps(self._awaited))
+            try:
+                write_atomic(self._file, json.dumps(self._awaited))
+            except OSError as error:
+                # A full disk must not keep the agent from starting.
+                log.warning("cannot store the awaited pipelines", error=error.strerror)
             log.info("waiting for pipelines to run again", pipelines=sorted(self._awaited))
         self._deadline.restart()
 
@@ -63,9 +68,7 @@ class Resumption:
         """Look at the awaited pipelines once. One that was stopped or dropped meanwhile is not waited for."""
         if self.has_passed or self._has_failed:
             return
-        drivers = self._registry.drivers()
-        wanted = self._awaited.items() & self._wanted().items()
-        waiting = sorted(name for name, deployed_at in wanted if not self._runs(drivers.get(name), deployed_at))
+        waiting = self._waiting() if self._awaited else []
         if not waiting:
             self._file.unlink(missing_ok=True)
             self.has_passed = True
@@ -78,9 +81,10 @@ class Resumption:
                 hint="see `rollforward status`; roll back, or repair or stop them and restart this agent",
             )
 
-    def _wanted(self) -> dict[str, float]:
-        rows, _unreadable = readable_definitions(self._registry, None)
-        return {row.name: row.deployed_at for row in rows if row.desired == RUNNING}
+    def _waiting(self) -> list[str]:
+        drivers, desires = self._registry.drivers(), self._registry.desires()
+        wanted = (name for name in sorted(self._awaited) if desires.get(name) == RUNNING)
+        return [name for name in wanted if not self._runs(drivers.get(name), self._awaited[name])]
 
     def _runs(self, driver: DriverRow | None, deployed_at: float) -> bool:
         # The row of a driver that was killed with the previous agent still says that it runs.

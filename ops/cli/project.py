@@ -81,19 +81,20 @@ def apply(
                 if (script := registry.pipeline(name).script) is not None:
                     queries[name] = Script.from_json(script).queries
                     results[-1]["queries"] = [_guarantee(query) for query in queries[name]]
-                deploys.append(_deploy_of(before, registry.pipeline(name)))
+                if wait:
+                    deploys.append(_deploy_of(before, registry.pipeline(name)))
             except Exception as error:
                 if (described := describe(error)) is None:
                     raise
                 note(f"{name}: {error_text(described)}")
                 results.append({"pipeline": name, "result": FAILED, "error": described})
                 # The new code may be stored, and have failed at its start.
-                if before and (row := registry.find(name)) and row.revision != before.revision:
+                if wait and before and (row := registry.find(name)) and row.revision != before.revision:
                     deploys.append(_deploy_of(before, row, described["message"]))
     outcomes = {each["result"] for each in results}
     dagster = schedule.reload_dagster(settings) if outcomes - {UNCHANGED, FAILED} else ""
     deadline = Deadline(wait_timeout)
-    trials = {each.row.name: deploy_wait.awaited(settings, each, deadline) for each in deploys if wait}
+    trials = {each.row.name: deploy_wait.awaited(settings, each, deadline) for each in deploys}
     if json:
         results = [
             each | (trials[each["pipeline"]].to_json() if each["pipeline"] in trials else {}) for each in results

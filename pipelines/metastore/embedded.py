@@ -104,7 +104,7 @@ def set_desired_state(
     row = registry.pipeline(pipeline)
     # A stop during a rescale keeps that from starting the pipeline again.
     has_state = row.desired == desired and not row.resumes and not row.awaits_undo
-    if has_state and _keeps_checkpoints(row, cause):
+    if has_state and cause is not Cause.PREVIEW and _keeps_checkpoints(row, cause):
         return False
     statement = start_pipeline(pipeline, cause) if desired == RUNNING else stop_pipeline(pipeline, cause)
     return execute(statement, settings).changed and not has_state

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from pyspark.errors.exceptions.captured import CapturedException
 
@@ -81,7 +81,7 @@ def before_conversion(error: BaseException) -> BaseException:
     """
     handled = error.__context__
     if isinstance(error, JavaError) and isinstance(handled, JavaError) and _is_internal(text_of(error)):
-        return handled
+        return cast(BaseException, handled)
     return error
 
 

@@ -53,6 +53,11 @@ class ScriptPipeline:
         watch = TableWatch(self.registry.engine, self.registry.pipeline(self.name), 3600)
         self._services = replace(self._services, tables=watch)
 
+    def change_settings(self, **changes):
+        """Give the later drivers other settings."""
+        self.settings = self.settings.model_copy(update=changes)
+        self._services = replace(self._services, settings=self._services.settings.model_copy(update=changes))
+
     @contextmanager
     def driver(self, on_batch=lambda _done: None):
         """One run of the script: within the block, `writeStream` starts queries as it does in a new driver."""

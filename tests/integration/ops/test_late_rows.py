@@ -91,6 +91,7 @@ def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_lat
     series = {
         family.name: {sample.labels["query"]: sample.value for sample in family.samples}
         for family in text_string_to_metric_families(page)
+        if family.name.startswith("rollforward_lag_")
     }
     assert {"hops": 0, "visits": 0, "pairs": 1, "totals": 0} == series["rollforward_lag_offsets"]
     assert ["pairs"] == [query for query, seconds in series["rollforward_lag_seconds"].items() if seconds]

@@ -40,7 +40,7 @@ BATCH = pa.record_batch([[b"k"], [b"v"]], schema=ENTRIES)
 
 @contextmanager
 def served(*routers, tls=False, is_ready=True):
-    agent = SimpleNamespace(is_live=True, is_ready=is_ready)
+    agent = SimpleNamespace(is_live=True, is_ready=is_ready, has_resumed=True)
     with listening_on("127.0.0.1", 0, option="") as at, serving(create_app(agent, TOKEN, *routers), at, tls=tls):
         yield f"127.0.0.1:{at.getsockname()[1]}"
 
@@ -56,7 +56,7 @@ def test_only_the_health_checks_need_no_token(world):
     settings = settings_now()
     routers = metrics_routes(settings, world.registry), store_routes.store_routes(settings, world.registry)
     with served(*routers, is_ready=False) as address:
-        assert [200, 503] == [get(address, path, "")[0] for path in ("/live", "/ready")]
+        assert [200, 503, 200] == [get(address, path, "")[0] for path in ("/live", "/ready", "/resumed")]
         for path in ("/metrics", "/metrics/p", "/targets", "/pipelines/p/tasks/t-0/entries"):
             assert [401, 401] == [get(address, path, token)[0] for token in ("", "another token of this test")]
 

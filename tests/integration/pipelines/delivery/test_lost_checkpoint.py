@@ -117,7 +117,7 @@ def test_a_changed_checkpoint_url_fails_the_start_until_the_checkpoint_is_copied
         execute(report_checkpoint(job.name, QUERY, CheckpointUse()), job.settings)
     desire(job, STOPPED, RUNNING)
     job.send("2")
-    job.settings = job.settings.model_copy(update={"checkpoint_url": str(tmp_path / "new")})
+    job.change_settings(checkpoint_url=str(tmp_path / "new"))
     for _ in range(2):
         with pytest.raises(InvalidInput, match="default location of checkpoints has changed, and a new start skips"):
             job.run()
