@@ -67,7 +67,7 @@ def compare(
         typer.Option(
             *("--pipeline", "-p", "--time-column", "--backfill-cron", "--backfill-lookback", "--backfill-timezone"),
             *("--backfill-query", "--backfill-allow-differences", "--idempotent", "--backfill-into", "--start-fresh"),
-            *("--writes", "--reads"),
+            *("--writes", "--reads", "--wait-timeout"),
             hidden=True,
             help="Ignored.",
         ),
@@ -76,6 +76,7 @@ def compare(
         bool,
         typer.Option(
             *("--replace", "--keep-undelivered", "--dry-run", "--backfill-current-tables", "--verbose", "-v"),
+            "--wait",
             hidden=True,
             help="Ignored.",
         ),

@@ -125,7 +125,7 @@ def deploy(
             start_fresh=tuple(start_fresh or ()),
         )
         request = with_tables(with_declarations(request, idempotent, backfill_into), writes, reads)
-        deploy_script.deploy(request, switch, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
+        deploy_script.deploy(request, switch=switch, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
         return
     # `--require` is allowed, because every SQL pipeline is exactly-once.
     if any((arguments, launch_line.submit_words(ctx), env, start_from, deterministic, time_columns)):

@@ -149,8 +149,8 @@ def request_of(
 
 def deploy(
     request: Request,
-    switch: Switch,
     *,
+    switch: Switch,
     json: bool,
     dry_run: bool = False,
     backfill: BackfillSchedule | None = None,

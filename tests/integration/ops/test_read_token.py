@@ -29,7 +29,7 @@ def allowed(url, api, token=READ_TOKEN, rejected=403):
         f"{method} {path}": requests.request(method, url + re.sub(r"{\w+}", "p", path), headers=headers, timeout=60)
         for path, methods in api["paths"].items()
         for method in methods
-        if path not in ("/live", "/ready", "/resumed", "/docs/runbooks/{name}.md")
+        if path not in ("/live", "/ready", "/resumed") and "/runbooks/" not in path
     }
     assert rejected in {answer.status_code for answer in answers.values()}
     return {route: answer for route, answer in answers.items() if answer.status_code != rejected}

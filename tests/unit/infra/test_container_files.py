@@ -34,7 +34,7 @@ def commands():
 
 def test_commands_and_their_flags_exist():
     found, cli = list(commands()), typer.main.get_command(app)
-    assert 5 == len(found)
+    assert 6 == len(found)
     for words in found:
         flags = {word.partition("=")[0] for word in words if word.startswith("--")}
         if words[0] == "rollforward":

@@ -222,7 +222,8 @@ def test_rules_and_dashboards_use_only_metrics_that_exist() -> None:
     texts = {path: path.read_text() for path in [RULES, *(FOLDER / "dashboards").glob("*.json")]}
     assert len(texts) >= 2
     for path, text in texts.items():
-        used = set(re.findall(r"rollforward_[a-z_]+", text))
+        # `rollforward_url` is a label.
+        used = set(re.findall(r"rollforward_[a-z_]+", text)) - {"rollforward_url"}
         assert used and used <= known, (path, used - known)
 
 
