@@ -18,7 +18,7 @@ postgresql:
 dagsterWebserver:
   image: &image
     repository: registry.example.com/rollforward  # replace
-    tag: "0.7.0"
+    tag: "0.8.0"
     pullPolicy: IfNotPresent
   # The chart's default port, 80, may need root.
   service: {port: 3000}
