@@ -29,7 +29,8 @@ def revert(
 ) -> None:
     """Give a pipeline the code and launch line of its previous revision.
 
-    This is a replacement: it makes a new revision, and keeps today's offsets, state, results and variables.
+    This is a replacement: it makes a new revision, and keeps today's variables. State and offsets stay. Written rows
+    stay.
     """
     from ops.operations.revert import Revert
 

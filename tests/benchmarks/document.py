@@ -24,8 +24,9 @@ REMOTE = {
     "records_per_s": "steady records/s",
     "driver_first_s": "kill to first result (s)",
 }
-# The `--label` of the release with which a light pipeline is compared, and the scenarios, systems and metrics of that table.
+# The `--label` of the saved runs of an earlier release, which the page leaves out.
 RELEASE = "0.6.0"
+# The scenarios, systems and metrics of the table of a light pipeline.
 LIGHT = {
     "CPU per batch, SQL (ms)": ("latency", report.OURS, "cpu_per_batch_ms"),
     "CPU per batch, script (ms)": ("latency", report.OUR_SCRIPT, "cpu_per_batch_ms"),
@@ -166,13 +167,9 @@ def large_state_section(rows: Sequence[Row]) -> list[str]:
 
 
 def light_section(rows: Sequence[Row]) -> list[str]:
-    """A table of a light pipeline's costs beside those of `RELEASE`. Empty if that has not run."""
-    lines = []
-    for what, (name, system, metric) in LIGHT.items():
-        pair = system, f"{system} {RELEASE}"
-        if (ratio := ratio_of(rows, name, pair, metric)) is not None:
-            lines.append([what, *(shown(value_of(rows, name, each, metric)) for each in pair), f"{ratio:.2f}"])
-    heads = ["at 200 records/s, default settings", "Rollforward", RELEASE, "ratio"]
+    """A table of a light pipeline's costs. Empty if none was measured."""
+    lines = [[what, shown(value)] for what, run in LIGHT.items() if (value := value_of(rows, *run)) is not None]
+    heads = ["at 200 records/s, default settings", "Rollforward"]
     return ["## The cost of a light pipeline", table(heads, lines)] if lines else []
 
 

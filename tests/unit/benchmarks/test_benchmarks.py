@@ -185,13 +185,13 @@ def test_the_page_opens_with_the_scripts_and_has_only_what_was_measured(measured
     assert chart == (docs / "images" / "bench-throughput.svg").read_bytes()
 
 
-def test_a_light_pipeline_is_shown_beside_the_release_in_one_table(docs):
+def test_a_light_pipeline_is_shown_in_one_table_without_the_earlier_release(docs):
     for system, percent in (("rollforward", 1.5), (f"rollforward {document.RELEASE}", 3.0)):
         results = report.Results(docs / "benchmarks.json", "idle", system, "", {"date": ""})
         results.add({"cpu_percent_of_a_core": percent}, {"cpu_percent_of_a_core": "%"})
     text = document.update(docs)
-    assert "| CPU while idle (% of one core) | 1.5 | 3 | 0.50 |" in text
-    assert f"rollforward {document.RELEASE}" not in text
+    assert "| CPU while idle (% of one core) | 1.5 |\n" in text
+    assert document.RELEASE not in text
 
 
 def test_the_commit_is_marked_as_changed_for_code_but_not_for_docs(tmp_path: Path) -> None:

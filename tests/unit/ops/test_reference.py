@@ -68,7 +68,7 @@ def test_the_page_lists_every_setting_once_and_those_of_production_first():
 def test_the_help_of_each_repair_says_what_the_table_says():
     page = (reference.DOCS.parent / "guides" / "reprocess.md").read_text()
     rows = re.findall(r"^\|.+\| \[`(\w+).+\| (.+) \| (.+) \|$", page, re.MULTILINE)
-    assert {"recover", "backfill", "rewind", "reset", "bootstrap", "clone"} == {name for name, _, _ in rows}
+    assert {"recover", "backfill", "revert", "rewind", "reset", "bootstrap", "clone"} == {name for name, _, _ in rows}
     for name, state, written in rows:
         assert f"{state} {written}" in COMMANDS[name].help
 
