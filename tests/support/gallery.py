@@ -21,14 +21,18 @@ class Step:
     shown: str | None = None
 
     def agrees_with(self, printed):
-        """Compare line by line. Spacing and the rules of tables are ignored, and `...` matches any text in a line."""
+        """Compare line by line. Spacing and the rules of tables are ignored.
+
+        `...` matches any text in a line. In ordered output, a line with nothing else matches any lines.
+        """
         if self.shown is None:
             return True
-        shown, left = _lines(self.shown), _lines(printed)
-        for line in shown:
-            pattern = re.compile(".*".join(map(re.escape, line.split("..."))))
-            candidates = left if self.commands.startswith(UNORDERED) else left[:1]
-            found = next(filter(pattern.fullmatch, candidates), None)
+        patterns, left = [".*".join(map(re.escape, line.split("..."))) for line in _lines(self.shown)], _lines(printed)
+        if not self.commands.startswith(UNORDERED):
+            whole = "".join("(.*\n)*" if pattern == ".*" else f"{pattern}\n" for pattern in patterns)
+            return re.fullmatch(whole, "".join(f"{line}\n" for line in left)) is not None
+        for pattern in patterns:
+            found = next(filter(re.compile(pattern).fullmatch, left), None)
             if found is None:
                 return False
             left.remove(found)

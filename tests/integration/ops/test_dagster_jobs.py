@@ -22,6 +22,7 @@ from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG, _this_process, run_in_pro
 from ops.drivers import control
 from ops.machine.environment import Progress, settings_now
 from pipelines.config import names
+from pipelines.metastore.checkpoint_uses import Cause
 from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED
 from statestore.kafka.admin import Admin
@@ -73,6 +74,15 @@ def test_no_driver_is_started_in_a_container_that_ends_with_the_run(world, insta
     monkeypatch.setattr(type(instance), "run_launcher", property(lambda _: launcher))
     told = failure(run(recover_pipeline, "recover", instance, pipeline="sales")).description
     assert "would end with its run's container" in told and "rollforward agent" in told
+    assert world.registry.driver("sales") is None
+
+
+def test_a_schedule_does_not_start_a_pipeline_that_is_stopped_for_an_undo(world, instance):
+    world.deploy("sales")
+    set_desired_state("sales", STOPPED, settings_now(), world.registry, cause=Cause.PREVIEW)
+    failed = failure(run(launch_pipeline, "launch", instance, pipeline="sales", waits_for_undo=True))
+    assert "stopped for an undo" in failed.description
+    assert world.registry.pipeline("sales").awaits_undo
     assert world.registry.driver("sales") is None
 
 

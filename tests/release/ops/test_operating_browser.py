@@ -3,8 +3,6 @@
 A screenshot of each step is left in the test's folder. `graph.png` is the source of docs/images/lakehouse.png.
 """
 
-import re
-
 import pytest
 from deltalake import DeltaTable
 from playwright.sync_api import expect
@@ -108,7 +106,7 @@ def test_late_rows_are_corrected_and_a_deploy_is_undone(tmp_path):
         await_column("hourly", "count", [3])
         version = DeltaTable(tmp_path / "lake/hourly").version()
         ui.asset(["shop", "hourly"])
-        expect(entry(page, "last commit")).to_contain_text(re.compile(rf"\b{version}\b"), timeout=WAIT_MS)
+        expect(entry(page, "last commit")).to_contain_text(f"{version} (WRITE)", timeout=WAIT_MS)
         ui.picture(tmp_path / "commit.png", height=1300)
         # The graph fits itself to the window only when it opens.
         page.set_viewport_size({"width": 1400, "height": 800})

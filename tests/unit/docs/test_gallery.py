@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support import manual
 from tests.support.gallery import EXAMPLES, GALLERY, Step, page_of, script_of
 
 
@@ -14,7 +15,7 @@ def test_the_index_links_every_example():
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_a_page_shows_its_files_as_they_are(example):
     files = page_of(example).files
-    assert {"job.py", "job.sql"} & set(files)
+    assert any(name.endswith((".py", ".sql")) for name in files)
     assert files == {name: (GALLERY / example / name).read_text() for name in files}
 
 
@@ -30,6 +31,20 @@ def test_output_must_agree_except_for_spacing_rules_and_dots():
     assert not step.agrees_with("shop at\nnorth 09:00\nsouth 3\n")
     assert not step.agrees_with("shop at\nnorth 09:00\n")
     assert not step.agrees_with("shop at\nsouth 2\nnorth 09:00\n")
+
+
+def test_a_line_of_dots_stands_for_any_lines():
+    step = Step("cat plan\n", "first\n...\nlast\n")
+    assert step.agrees_with("first\nsecond\nthird\nlast\n")
+    assert not step.agrees_with("first\nlast\nmore\n")
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/README.md"])
+def test_the_first_screen_shows_the_undo_of_the_lakehouse_example(page):
+    command, *output = manual.example(page, "console", "rewind").splitlines()
+    (step,) = (each for each in page_of("lakehouse").steps if each.commands.startswith("rollforward rewind"))
+    assert f"$ {step.commands}" == f"{command}\n"
+    assert set(output) <= set(step.shown.splitlines())
 
 
 def test_the_rows_of_a_query_may_come_in_any_order_but_only_once():

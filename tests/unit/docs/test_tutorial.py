@@ -1,4 +1,4 @@
-"""The commands of the tutorial and the SQL guide run as written, and print what the pages show.
+"""The commands of the tutorial, the SQL guide and the lakehouse guide run as written, and print what the pages show.
 
 A fenced block with `title="NAME"` is saved as that file. An `sh` block is run. A `text` block is the output of the `sh`
 block before it; spacing is ignored, and `...` matches any text.
@@ -17,11 +17,12 @@ import pytest
 from markdown_it import MarkdownIt
 
 from tests import ROOT
+from tests.support.gallery import page_of
 
 COMMAND_TIMEOUT_S = 600
 RESULT_TIMEOUT_S = 180
 # These only read results, which appear some time after their input. They are polled; everything else runs once.
-READS = ("rollforward query ", "rollforward dead-letters ", 'rollforward sql -e "SELECT ')
+READS = ("rollforward query ", "rollforward dead-letters ", 'rollforward sql -e "SELECT ', "python show.py ")
 
 
 @dataclass
@@ -109,6 +110,13 @@ def test_the_sql_guide_runs_as_written(shell):
     steps = steps_of((ROOT / "docs" / "guides" / "sql.md").read_text())
     assert {"orders.csv", "sales.sql"} == {step.file for step in steps if step.file}
     follow(steps, shell)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_the_lakehouse_guide_runs_as_written(shell):
+    files = [Step(text, file=name) for name, text in page_of("lakehouse").files.items()]
+    follow([*files, *steps_of((ROOT / "docs" / "guides" / "lakehouse.md").read_text())], shell)
 
 
 def test_the_tutorial_kills_the_driver_of_its_own_pipeline():
