@@ -132,7 +132,7 @@ def _named_tests():
         ),
         _tests("simulation", "tests/integration/test_simulation.py::test_a_pool_with_standbys_is_exact_through_faults"),
         replace(
-            _tests("upgrade", "tests/integration/upgrade", "tests/release/upgrade"),
+            _in_parallel("upgrade", "tests/integration/upgrade", "tests/release/upgrade", by_file=True),
             needs=("systemd-analyze",),
             reads=("docs/guides/upgrade.md",),
         ),
