@@ -101,7 +101,7 @@ def ci_parts():
         "lint": {"reads": ("tests",)},
         "types": {},
         "test": {"paths": ("tests/unit",)},
-        "test-integration": {"paths": ("tests/journeys", "tests/integration")},
+        "test-integration": {"paths": ("tests/journeys", "tests/integration"), "reads": ("docs/reference/rewind.md",)},
         # The wheel has the runbooks.
         "test-installed": {"paths": (_INSTALLED,), "reads": ("docs/runbooks",)},
     }

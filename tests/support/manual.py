@@ -4,6 +4,9 @@ import re
 
 from tests import ROOT
 
+# Named here, so that the release check does not tie its test to the whole manual.
+REWIND_RULES = ROOT / "docs/reference/rewind.md"
+
 
 def example(page, language, text):
     """The page's only code block in this language that has this text."""

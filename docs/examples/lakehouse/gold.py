@@ -4,6 +4,10 @@ from pyspark.sql import functions as F
 
 
 def add_revenue(batch, batch_id):
+    # After a crash, Spark repeats a batch. With these options, Delta skips one that it has committed.
+    query_id = spark.sparkContext.getLocalProperty("sql.streaming.queryId")
+    batch.sparkSession.conf.set("spark.databricks.delta.write.txnAppId", query_id)
+    batch.sparkSession.conf.set("spark.databricks.delta.write.txnVersion", batch_id)
     sums = batch.groupBy("shop").agg(F.sum("cents").alias("cents"))
     (
         DeltaTable.forPath(batch.sparkSession, GOLD)

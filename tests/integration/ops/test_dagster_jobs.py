@@ -77,8 +77,9 @@ def test_no_driver_is_started_in_a_container_that_ends_with_the_run(world, insta
     assert world.registry.driver("sales") is None
 
 
-def test_a_schedule_does_not_start_a_pipeline_that_is_stopped_for_an_undo(world, instance):
-    world.deploy("sales")
+def test_a_schedule_does_not_start_a_pipeline_that_is_stopped_for_an_undo(world, instance, kafka, monkeypatch):
+    world.deploy("sales", desired=RUNNING)
+    world.connect(kafka, monkeypatch)
     set_desired_state("sales", STOPPED, settings_now(), world.registry, cause=Cause.PREVIEW)
     failed = failure(run(launch_pipeline, "launch", instance, pipeline="sales", waits_for_undo=True))
     assert "stopped for an undo" in failed.description
