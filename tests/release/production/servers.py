@@ -150,7 +150,7 @@ class Prometheus(Monitoring):
         return made
 
     def start_with(self, config):
-        """`config` replaces the local stack's rules and scrape jobs."""
+        """`config` replaces the local stack's rules and scrape jobs, and keeps its intervals."""
         (self.home / "own.json").write_text(json.dumps(config))
         self.start(Monitored(targets=Path(), rules=Path()))
 
@@ -161,4 +161,5 @@ class Prometheus(Monitoring):
     def _write_config(self, watched):
         super()._write_config(watched)
         file = self.home / "prometheus.yml"
-        file.write_text(json.dumps(json.loads(file.read_text()) | json.loads((self.home / "own.json").read_text())))
+        stock, own = (json.loads(each.read_text()) for each in (file, self.home / "own.json"))
+        file.write_text(json.dumps(stock | own | {"global": stock["global"] | own.get("global", {})}))
