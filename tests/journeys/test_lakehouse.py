@@ -85,7 +85,7 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
     edit("refine.py", 'F.sum("cents")', 'F.sum("cent")')
     user.run(f"{deploy_refine} --replace")
     order("g", "north", 100, "11:20")
-    user.await_equal("failed", lambda: user.status("refine")["state"])
+    user.await_equal("failed", lambda: user.status("refine")["state"], broken="refine")
     report = user.read("rollforward status refine")
     assert "refine is failing" in report and "refine.py:13 in add_revenue" in report
     assert "rollforward revert refine" in report

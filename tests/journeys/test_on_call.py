@@ -182,6 +182,7 @@ def test_dagster_handles_a_night_on_call(user):
     assert "No late rows are waiting" in user.read("rollforward dead-letters bikes --late")
 
     # A deploy with a typo turns CI red and pages, although the script catches the error and restarts its query.
+    # If that takes over five seconds, as on a busy machine, the driver fails too. The results must be the same.
     shutil.copy(Path(__file__).with_name("on_call") / "tills.py", ".")
     create_topic(broker, "fares", partitions=2)
     deploy = f"rollforward deploy tills.py --pipeline tills --env BROKER={broker} --replace --wait"
@@ -192,8 +193,8 @@ def test_dagster_handles_a_night_on_call(user):
         red = user.run(deploy, code=1)
     assert "tills.py:13 in save" in red and "rollforward rewind tills --before-revision 2 --revert" in red
     assert '+    batch.selectExpr("string(valeu)' in user.read("rollforward diff tills")
-    user.await_equal((1, True), lambda: alert_metrics(stack, "tills"))
-    user.await_equal(1, lambda: [run["status"] for run in finished_runs(stack)].count("FAILURE"))
+    user.await_equal((1, True), lambda: alert_metrics(stack, "tills"), broken="tills")
+    user.await_equal(1, lambda: [run["status"] for run in finished_runs(stack)].count("FAILURE"), broken="tills")
     edit("tills.py", "string(valeu)", "string(value)")
     assert user.run(f"{deploy} --json").json()["tried"] is True
     assert (0, False) == alert_metrics(stack, "tills")

@@ -64,8 +64,11 @@ class User:
         (found,) = self.poll(f"rollforward status {pipeline} --json")["pipelines"]
         return found
 
-    def await_equal(self, expected, look):
-        """Wait until `look()` returns `expected`. Fails at once if a driver has ended with an error instead."""
+    def await_equal(self, expected, look, *, broken=None):
+        """Wait until `look()` returns `expected`. Fails at once if a driver has ended with an error instead.
+
+        `broken` names a pipeline to which the journey has deployed failing code. Only its driver may end that way.
+        """
         self._say(f"waiting for {expected}")
         seen, checked = None, time.monotonic()
 
@@ -75,6 +78,7 @@ class User:
             if time.monotonic() - checked > _STATUS_EVERY_S:
                 pipelines, checked = self.poll("rollforward status --json")["pipelines"], time.monotonic()
                 failed = {each["pipeline"]: each["error"] for each in pipelines if each["state"] == "failed"}
+                failed.pop(broken, None)
             if (now := look()) != seen:
                 self._say(f"found {now}")
             seen = now
