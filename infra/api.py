@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from infra import ports, process
+from infra.errors import StartFailed
 from infra.files import write_atomic
 from infra.process import ProcessSpec
 
@@ -31,11 +32,24 @@ class ApiServer:
         """Start the server on its previous port, or else the default one, or else a free one. Raises `InfraError`."""
         process.stop(self.record)
         port = self.choose_port()
+        try:
+            self._start_on(port, command, env)
+        except StartFailed:
+            if ports.is_free(port):
+                raise
+            # Stacks that start at the same time all find the default port free, and only one of them gets it.
+            self._start_on(self.choose_port(), command, env)
+
+    def _start_on(self, port: int, command: Sequence[str], env: Mapping[str, str]) -> None:
         write_atomic(self.target, json.dumps([{"targets": [f"{ports.HOST}:{port}"]}]))
         spec = ProcessSpec(
             API, (*command, "--port", str(port)), {**os.environ, **env}, self.home, self.log, self.record
         )
-        process.start_and_await(spec, lambda: _answers(port), timeout_s=START_TIMEOUT_S)
+        process.start_and_await(spec, lambda: _answers(port) and self._listens_on(port), timeout_s=START_TIMEOUT_S)
+
+    def _listens_on(self, port: int) -> bool:
+        record = process.read_record(self.record)
+        return record is not None and ports.is_held_by(port, record.pid)
 
     def choose_port(self) -> int:
         """Choose and keep the port of the next start. The server must not be running."""

@@ -78,6 +78,15 @@ def owner(port: int) -> Owner | None:
     return None
 
 
+def is_held_by(port: int, pid: int) -> bool:
+    """Whether this process listens on the port. It must be one of the caller's user."""
+    try:
+        connections = psutil.Process(pid).net_connections(kind="tcp")
+    except psutil.NoSuchProcess:
+        return False
+    return any(each.status == psutil.CONN_LISTEN and each.laddr.port == port for each in connections)
+
+
 def require_free(port: int, *, component: str) -> None:
     """Raise `PortInUse` if the port is taken, with the listener's pid and command if they are known."""
     if is_free(port):
