@@ -13,7 +13,7 @@ pytest.register_assert_rewrite("tests.journeys.user")
 from tests.journeys.user import User  # noqa: E402
 
 # In CI a journey shares two cores with three other test processes.
-TIMEOUT_S = 2400
+TIMEOUT_S = 3600
 
 
 def pytest_itemcollected(item):

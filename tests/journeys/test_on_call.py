@@ -116,9 +116,13 @@ def test_dagster_handles_a_night_on_call(user):
     create_topic(broker, "rides", partitions=2)
     ride("harbour", 5)
     ride("museum", 20, 40, 90)
+    # These give every task state to restore. One that changes after its snapshot may replay its short changelog.
+    docks = [f"dock {number}" for number in range(40)]
+    started = (evening + timedelta(minutes=90)).isoformat()
+    send(broker, "rides", *({"station": dock, "started": started} for dock in docks), key="station")
     assert "Dagster shows it" in user.run(f"rollforward deploy job.py --pipeline bikes --env BROKER={broker}")
     user.run("rollforward start bikes")
-    expected = {("harbour", 0): 1, ("museum", 0): 2, ("museum", 1): 1}
+    expected = {("harbour", 0): 1, ("museum", 0): 2, ("museum", 1): 1} | {(dock, 1): 1 for dock in docks}
     user.await_equal(expected, rides)
     user.run("rollforward snapshot bikes")
     ride("museum", 91)
