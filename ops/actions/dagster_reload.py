@@ -7,10 +7,13 @@ import urllib.request
 from http.client import HTTPException
 from typing import Any, NamedTuple
 
+from infra.dagster import START_TIMEOUT_S
 from infra.stack import Stack
 from ops.machine.environment import Progress
 from pipelines.config.settings import Settings
 
+# A webserver that does not even list its locations in this time hangs.
+_LISTING_S = 30.0
 _WORKSPACE = "{ workspaceOrError { ... on Workspace { locationEntries { name } } } }"
 _RELOAD = """mutation Reload($name: String!) {
   reloadRepositoryLocation(repositoryLocationName: $name) {
@@ -38,7 +41,8 @@ def reload_local_dagster(settings: Settings, on_progress: Progress = lambda _ste
     if (url := Stack(settings.home).status().dagster_url) is None:
         return Reload()
     on_progress("dagster", "loading the new definitions")
-    return Reload(url, reload_definitions(url))
+    # A reload starts a new code server, so it may take as long as Dagster's start.
+    return Reload(url, reload_definitions(url, timeout_s=START_TIMEOUT_S))
 
 
 def reload_definitions(dagster_url: str, *, timeout_s: float = 30.0) -> bool:
@@ -48,7 +52,8 @@ def reload_definitions(dagster_url: str, *, timeout_s: float = 30.0) -> bool:
     The local stack's daemon follows within seconds, and Dagster's own within a minute. No sensor depends on that.
     """
     try:
-        found = ask_graphql(dagster_url, _WORKSPACE, {}, timeout_s)["workspaceOrError"]["locationEntries"]
+        workspace = ask_graphql(dagster_url, _WORKSPACE, {}, min(timeout_s, _LISTING_S))
+        found = workspace["workspaceOrError"]["locationEntries"]
         answers = [ask_graphql(dagster_url, _RELOAD, {"name": entry["name"]}, timeout_s) for entry in found]
         loaded = [answer["reloadRepositoryLocation"]["locationOrLoadError"]["__typename"] for answer in answers]
     except (OSError, HTTPException, ValueError, KeyError, TypeError):
