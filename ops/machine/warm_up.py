@@ -18,7 +18,7 @@ from infra.jars import default_cache
 from infra.java import find_java
 from pipelines.config.settings import Settings, load_settings
 from pipelines.host.child_environment import child_environment
-from pipelines.spark.class_archive import archive_exists, archive_path, is_supported, make_archive
+from pipelines.spark.class_archive import archive_exists, archive_path, is_supported, make_archive, remove_outdated
 
 _LOCK_TIMEOUT_S = 900.0
 _LOWEST_PRIORITY = 19
@@ -56,6 +56,7 @@ def warm_up(settings: Settings, *, is_background: bool = False) -> None:
         if lacks_archive(settings):
             if is_background:
                 os.nice(_LOWEST_PRIORITY)
+            remove_outdated(archive)
             make_archive(settings, archive)
 
 

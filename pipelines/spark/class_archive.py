@@ -1,8 +1,8 @@
 """The class data sharing archive of a driver's JVM. With it, a start takes about half the CPU time.
 
 There is one file for each Java, Spark and training run. A short run (`training`) makes it in a process of its own, because
-the JVM writes the archive when it exits. The JVM checks an archive and ignores one that does not fit, so a damaged file
-costs only time.
+the JVM writes the archive when it exits. The JVM silently ignores an archive that does not fit, so a damaged file costs
+only time. An archive also stops fitting when the same jars are installed again, since it records their modification times.
 
 This module does not import Spark, because every command that starts a driver looks for the archive.
 """
@@ -28,6 +28,7 @@ log = structlog.get_logger()
 _TIMEOUT_S = 600.0
 _TRAINING = "pipelines.engine.class_archive_job"
 _WORK_PREFIX = ".training-"
+_BASE_ARCHIVE = "lib/server/classes.jsa"
 
 
 def archive_path(settings: Settings, folder: Path) -> Path:
@@ -35,12 +36,21 @@ def archive_path(settings: Settings, folder: Path) -> Path:
     release = (settings.java_home / "release") if settings.java_home is not None else None
     java = release.read_text() if release is not None and release.exists() else str(settings.java_home)
     spark = find_spec("pyspark")
-    assert spark is not None
+    assert spark is not None and spark.origin is not None
     training = find_spec(_TRAINING)
     assert training is not None and training.origin is not None
     trained = Path(training.origin).read_text()
-    identity = json.dumps([java, metadata.version("pyspark"), spark.origin, trained])
-    return folder / f"spark-{hashlib.sha256(identity.encode()).hexdigest()[:16]}.jsa"
+    installation = _digest([java, metadata.version("pyspark"), spark.origin, trained])
+    files = sorted(Path(spark.origin).with_name("jars").glob("*.jar"))
+    if settings.java_home is not None:
+        files.extend(settings.java_home.glob(_BASE_ARCHIVE))
+    # Whole seconds, as the JVM compares them, and as the layers of a container image keep them.
+    modified = _digest([(file.name, int(file.stat().st_mtime)) for file in files])
+    return folder / f"spark-{installation}-{modified}.jsa"
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]
 
 
 def archive_exists(archive: Path) -> bool:
@@ -50,7 +60,15 @@ def archive_exists(archive: Path) -> bool:
 
 def is_supported(settings: Settings) -> bool:
     """Whether this Java has the default class data sharing archive, which ours extends. The bundled Java has none."""
-    return settings.java_home is not None and (settings.java_home / "lib" / "server" / "classes.jsa").exists()
+    return settings.java_home is not None and (settings.java_home / _BASE_ARCHIVE).exists()
+
+
+def remove_outdated(archive: Path) -> None:
+    """Delete the archives that were made for the same Java and Spark before one of them was installed again."""
+    installation = archive.stem.rpartition("-")[0]
+    for other in archive.parent.glob(f"{installation}*.jsa"):
+        if other != archive:
+            other.unlink(missing_ok=True)
 
 
 def make_archive(settings: Settings, target: Path) -> None:

@@ -1,7 +1,10 @@
 """A driver's start never waits for one-time work, and uses none of the user's own Spark or packages."""
 
+import os
 import subprocess
 import sys
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 
 import pytest
 
@@ -31,6 +34,36 @@ def test_a_missing_or_empty_archive_is_made_in_the_background(java, monkeypatch,
         archive.write_bytes(content)
     assert (archive if is_used else None) == with_spark(java).class_archive
     assert ([] if is_used else [java]) == started
+
+
+@pytest.fixture
+def jar(tmp_path, monkeypatch):
+    """The only jar of a PySpark that is found instead of the real one."""
+    (tmp_path / "pyspark/jars").mkdir(parents=True)
+    (tmp_path / "pyspark/jars/spark-core.jar").touch()
+    spec = ModuleSpec("pyspark", None, origin=str(tmp_path / "pyspark/__init__.py"))
+    monkeypatch.setattr(class_archive, "find_spec", lambda name: spec if name == "pyspark" else find_spec(name))
+    return tmp_path / "pyspark/jars/spark-core.jar"
+
+
+@pytest.mark.parametrize("file", ["pyspark/jars/spark-core.jar", "java/lib/server/classes.jsa"])
+def test_the_archive_is_replaced_after_the_same_version_is_installed_again(java, jar, tmp_path, monkeypatch, file):
+    monkeypatch.setattr(warm_up, "make_archive", lambda _settings, target: target.write_bytes(b"classes"))
+    os.utime(tmp_path / file, (1000.5, 1000.5))
+    first = warm_up.cached_archive(java)
+    first.parent.mkdir(parents=True)
+    first.write_bytes(b"classes")
+    other_environment = first.with_name("spark-0123456789abcdef-0123456789abcdef.jsa")
+    other_environment.write_bytes(b"classes")
+
+    os.utime(tmp_path / file, (1000, 1000))
+    assert not warm_up.lacks_archive(java)
+
+    os.utime(tmp_path / file, (2000, 2000))
+    assert warm_up.lacks_archive(java)
+    warm_up.warm_up(java)
+    assert {with_spark(java).class_archive, other_environment} == set(first.parent.glob("*.jsa"))
+    assert not first.exists()
 
 
 def test_a_failed_training_run_leaves_no_file(java):
