@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.journeys.intervals import POLLING_DELAY
 from tests.support.own_broker import own_broker
 
 pytest.register_assert_rewrite("tests.journeys.user")
@@ -32,6 +33,12 @@ def user(tmp_path, monkeypatch, machine):
     user = User()
     yield user
     user.leave()
+
+
+@pytest.fixture
+def slow_polling(monkeypatch):
+    """Idle queries on Spark look for new input less often."""
+    monkeypatch.setenv("SPARK_SUBMIT_OPTS", f"-Dspark.sql.streaming.pollingDelay={POLLING_DELAY}", prepend=" ")
 
 
 @pytest.fixture

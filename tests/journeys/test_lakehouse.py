@@ -37,7 +37,7 @@ def gold():
     return rows("gold", "shop", "revenue")
 
 
-def test_a_lakehouse_is_backfilled_reverted_and_rewound(user, broker):
+def test_a_lakehouse_is_backfilled_reverted_and_rewound(slow_polling, user, broker):
     def order(order_id, shop, cents, time):
         fields = {"order_id": order_id, "shop": shop, "cents": cents, "ordered_at": f"2026-03-01T{time}:00Z"}
         send(broker, "orders", fields, key="order_id")

@@ -88,7 +88,7 @@ def riders():
     return sorted(read_delta("tables/riders")["rider"].to_pylist()) if has_commits else []
 
 
-def test_dagster_handles_a_night_on_call(user):
+def test_dagster_handles_a_night_on_call(slow_polling, user):
     stack = user.run("rollforward up --json").json()
     broker = stack["bootstrap_servers"]
     evening = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=3)
@@ -170,20 +170,7 @@ def test_dagster_handles_a_night_on_call(user):
     user.await_equal(True, lambda: any(outcomes()))
     assert ["run succeeded"] == outcomes()
     assert user.status("bikes")["pid"] not in (driver, None)
-
-    # The harbour was offline. Two of its rides arrive after their hour has closed.
-    ride("harbour", 35, 50, 85)
-    expected["harbour", 1] = 1
-    user.await_equal(expected, rides)
-    assert "rollforward backfill bikes --query hourly" in user.read("rollforward dead-letters bikes --late")
-
-    # A scheduled backfill counts them.
-    user.run(f"rollforward schedule bikes --cron '{BACKFILL_CRON}' --lookback 6h")
-    user.await_equal(True, lambda: bool(finished_runs(stack, "scheduled_backfill")))
     assert {"SUCCESS"} == {run["status"] for run in finished_runs(stack)}
-    expected["harbour", 0] = 3
-    user.await_equal(expected, rides)
-    assert "No late rows are waiting" in user.read("rollforward dead-letters bikes --late")
 
     # A deploy with a typo turns CI red and pages, although the script catches the error and restarts its query.
     # If that takes over five seconds, as on a busy machine, the driver fails too. The results must be the same.
@@ -202,6 +189,21 @@ def test_dagster_handles_a_night_on_call(user):
     edit("tills.py", "string(valeu)", "string(value)")
     assert user.run(f"{deploy} --json").json()["tried"] is True
     assert (0, False) == alert_metrics(stack, "tills")
+    user.run("rollforward stop tills")
+
+    # The harbour was offline. Two of its rides arrive after their hour has closed.
+    ride("harbour", 35, 50, 85)
+    expected["harbour", 1] = 1
+    user.await_equal(expected, rides)
+    assert "rollforward backfill bikes --query hourly" in user.read("rollforward dead-letters bikes --late")
+
+    # A scheduled backfill counts them. It comes last, since it runs every minute from now on.
+    user.run(f"rollforward schedule bikes --cron '{BACKFILL_CRON}' --lookback 6h")
+    user.await_equal(True, lambda: bool(finished_runs(stack, "scheduled_backfill")))
+    assert {"SUCCESS"} == {run["status"] for run in finished_runs(stack) if run.get("rollforward/pipeline") != "tills"}
+    expected["harbour", 0] = 3
+    user.await_equal(expected, rides)
+    assert "No late rows are waiting" in user.read("rollforward dead-letters bikes --late")
 
     assert "pipeline bikes stopped" in user.run("rollforward down --wipe")
     assert not HOME.exists()
