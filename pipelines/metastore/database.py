@@ -212,11 +212,24 @@ def one_connection(engine: Engine) -> Iterator[None]:
         yield
         return
     with engine.connect() as connection:
-        _held[key] = connection.execution_options(isolation_level="AUTOCOMMIT")
+        # Also applies after a reconnect, where a write would otherwise never be committed.
+        event.listen(connection, "begin", lambda begun: _set_autocommit(begun, is_on=True))
+        _held[key] = connection
         try:
             yield
         finally:
             del _held[key]
+            if not connection.invalidated:
+                _set_autocommit(connection, is_on=False)
+
+
+def _set_autocommit(connection: Connection, *, is_on: bool) -> None:
+    """Switch the driver's mode, which needs no server.
+
+    SQLAlchemy's `isolation_level` is reset by a statement, whose failure is not raised as an `SQLAlchemyError`.
+    """
+    driver: Any = connection.connection.dbapi_connection
+    driver.autocommit = is_on
 
 
 def reading(engine: Engine) -> Session:

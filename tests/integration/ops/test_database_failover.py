@@ -15,7 +15,7 @@ from ops.drivers import control
 from pipelines.config.settings import Settings
 from pipelines.delivery.sql.postgres import PostgresTarget
 from pipelines.host.processes import UNDER_AGENT
-from pipelines.metastore.database import engine_for, execute_alone
+from pipelines.metastore.database import engine_for, execute_alone, one_connection, reading
 from pipelines.metastore.registry import RUNNING, Registry
 from tests.support.failover import ReplicatedPostgres
 from tests.support.metastore import LocalLog
@@ -51,7 +51,35 @@ def test_an_agent_is_not_ready_on_a_demoted_server_and_restarts_a_driver_on_the_
             await_("the restart", lambda: "p" in launched)
         finally:
             stop.set()
-        running.result()
+            running.result()
+
+
+def drop_connections(servers):
+    others = "pid <> pg_backend_pid() AND backend_type = 'client backend'"
+    servers.primary.sql(f"SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE {others}")
+
+
+def test_a_connection_that_is_lost_after_its_last_statement_raises_nothing(servers):
+    engine = engine_for(servers.url)
+    execute_alone(engine, text("CREATE TABLE beats (n int)"))
+    with one_connection(engine):
+        execute_alone(engine, text("INSERT INTO beats VALUES (1)"))
+        drop_connections(servers)
+    execute_alone(engine, text("INSERT INTO beats VALUES (2)"))
+    with engine.connect() as connection:
+        connection.execute(text("INSERT INTO beats VALUES (3)"))
+        connection.rollback()
+    assert [(1,), (2,)] == servers.primary.sql("SELECT n FROM beats ORDER BY n")
+
+
+def test_a_write_after_a_shared_connection_was_replaced_is_committed(servers):
+    engine = engine_for(servers.url)
+    with one_connection(engine):
+        drop_connections(servers)
+        with pytest.raises(SQLAlchemyError), reading(engine) as session:
+            session.execute(text("SELECT 1"))
+        execute_alone(engine, text("CREATE TABLE reconnected AS SELECT 1"))
+    assert [(1,)] == servers.primary.sql("SELECT * FROM reconnected")
 
 
 @pytest.mark.full
