@@ -117,26 +117,18 @@ def test_a_lakehouse_is_backfilled_reverted_and_rewound(slow_polling, user, brok
     assert "Rewound ingest. It is running again" in report and "Rewound refine. It is running again" in report
     user.await_equal([("north", 112), ("south", 224)], gold)
 
-    # Revision 4 of silver loses the orders of one shop, and so gold lacks them too.
+    # Revision 4 has a bug in each of the other layers: silver loses the orders of one shop, and gold subtracts.
     edit("refine.py", '.dropDuplicates(["order_id"])', '.dropDuplicates(["order_id"]).where("shop = \'north\'")')
+    edit("refine.py", "gold.revenue + new.revenue", "gold.revenue - new.revenue")
     user.run(f"{deploy_refine} --replace")
     order("i", "north", 400, "11:40")
     order("j", "south", 800, "11:50")
-    user.await_equal([("north", 512), ("south", 224)], gold)
-    user.run("rollforward rewind refine --before-revision 4 --revert --downstream --yes")
-    edit("refine.py", ".where(\"shop = 'north'\")", "")
+    user.await_equal([("north", -288), ("south", 224)], gold)
+    report = user.run("rollforward rewind refine --before-revision 4 --revert --downstream --yes")
+    assert f"Table file://{Path('tables/gold').absolute()}: rows written after the point are removed" in report
     user.await_equal([("north", 512), ("south", 1024)], gold)
 
-    # Revision 6 of gold subtracts.
-    edit("refine.py", "gold.revenue + new.revenue", "gold.revenue - new.revenue")
-    user.run(f"{deploy_refine} --replace")
-    order("k", "north", 3, "12:00")
-    user.await_equal([("north", 509), ("south", 1024)], gold)
-    report = user.run("rollforward rewind refine --before-revision 6 --revert --downstream --yes")
-    assert f"Table file://{Path('tables/gold').absolute()}: rows written after the point are removed" in report
-    user.await_equal([("north", 515), ("south", 1024)], gold)
-
-    orders = [("b", 2), ("c", 4), ("e", 10), ("f", 20), ("g", 100), ("h", 200), ("i", 400), ("j", 800), ("k", 3)]
+    orders = [("b", 2), ("c", 4), ("e", 10), ("f", 20), ("g", 100), ("h", 200), ("i", 400), ("j", 800)]
     assert orders == silver()
     assert sorted([*orders, ("e", 10), ("e", 10)]) == bronze()
     user.await_equal("ok", lambda: user.status("refine")["verdict"]["health"])
