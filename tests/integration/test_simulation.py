@@ -19,6 +19,7 @@ def simulate(*arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.full
 def test_every_workload_is_exact_through_faults():
     done = simulate("--seed", 1, "--count", 7)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -27,7 +27,7 @@ from tests.support.differential.operated import AFTER_WRITE, OnSpark
 from tests.support.differential.playing import Player, Stopped, World
 from tests.support.differential.session import seeds, start_comparison_session
 
-USUAL, FULL = "108,110,113", "100-107,109,111-112,114-139"
+USUAL, FULL = "108", "100-107,109-139"
 LONG = "x" * 300
 
 
@@ -97,6 +97,7 @@ def last_total(job):
     return max(job.rows(), key=lambda row: row["batch"])["total"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_queued", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_a_dead_letter_of_a_trigger_that_was_rolled_back_counts_once(world, is_queued):
     job = world.job(sink="callback", mode="complete")
@@ -180,6 +181,7 @@ def test_a_sum_returns_to_a_point_after_compaction_with_code_that_stores_more(wo
     assert {"total": 36, "least": 5} == job.rows()[-1]
 
 
+@pytest.mark.full
 def test_a_replay_keeps_ids_that_recur_days_apart(world):
     def deduplicated(values):
         rows = values.selectExpr("v", "left(v, 1) AS id", "timestamp_seconds(86400 * int(right(v, 1))) AS at")

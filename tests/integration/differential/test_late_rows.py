@@ -21,7 +21,7 @@ def written(folder, mode, result):
     return folder / "job.py"
 
 
-@pytest.mark.parametrize("name", mostly_full(QUERIES, "distinct-key", "union-with-itself", "processor-key"))
+@pytest.mark.parametrize("name", mostly_full(QUERIES, "distinct-key"))
 def test_late_rows_and_triggers_agree_with_spark(session, tmp_path, name):
     script = written(tmp_path, *QUERIES[name])
     expected, _ = spark_triggers(session, script, late_waves(), tmp_path)

@@ -85,8 +85,8 @@ def case(script, way="default", *, full=False):
 @pytest.mark.parametrize(
     ("script", "way"),
     [
-        case(scripts.draining),
-        case(scripts.idling),
+        case(scripts.draining, full=True),
+        case(scripts.idling, full=True),
         case(scripts.windows),
         case(scripts.windows, "split and retried", full=True),
         case(scripts.processor, full=True),

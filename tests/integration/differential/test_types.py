@@ -132,7 +132,7 @@ def on_spark(session, tmp_path_factory):
     return run
 
 
-@pytest.mark.parametrize("name", mostly_full(QUERIES, "distinct-payload", "group-state-key"))
+@pytest.mark.parametrize("name", mostly_full(QUERIES, "distinct-payload"))
 def test_an_operator_in_the_driver_gives_the_values_of_spark(session, on_spark, name):
     script, expected = on_spark(name)
     assert_same(expected, our_triggers(session, script, type_waves(), shown=partial(delivered, session)))

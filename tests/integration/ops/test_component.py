@@ -327,6 +327,7 @@ def test_it_prunes_its_own_routine_history_and_nothing_else(service, project, mo
     assert ["theirs"] * 8 == [(e.asset_materialization or e.asset_check_evaluation).description for e in copies]
 
 
+@pytest.mark.full
 def test_start_recover_and_stop_with_an_asset_downstream(service, project, machine):
     own, name, job = project(attributes=TRANSLATION, code=OWN_ASSETS), service.name, dg.AssetKey(["live", "job"])
 

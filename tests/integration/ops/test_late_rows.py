@@ -56,6 +56,7 @@ def deployed(desk, monkeypatch):
     desk.deploy(SQL)
 
 
+@pytest.mark.full
 def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_late_rows(desk):
     for topic in ("in", "paid"):
         send(desk, topic, 100)

@@ -62,6 +62,7 @@ def measured(how: str, folder: Path, *arguments: str, written: int = WRITTEN) ->
     return figures
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mechanism", ["auto", "secondary_store"])
 def test_memory_is_bounded_by_the_configuration_however_much_is_written(tmp_path: Path, mechanism: str) -> None:
     assert BOUND < WRITTEN

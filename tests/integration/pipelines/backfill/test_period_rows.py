@@ -5,6 +5,7 @@ from __future__ import annotations
 import string
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from pyspark.sql import SparkSession
 
 from pipelines.plan.periods import DAY_MS, HOUR_MS, TimeGroup, time_group
@@ -37,6 +38,7 @@ def grouped_by(pattern: str) -> tuple[str, TimeGroup] | None:
     return None if found is None else (query.group_by[0].expression, found)
 
 
+@pytest.mark.full
 def test_rows_and_stored_keys_fall_into_the_same_period(spark: SparkSession) -> None:
     rows = spark.createDataFrame([(time_ms,) for time_ms in TIMES_MS], "`ROWTIME` bigint").coalesce(1)
     groups = {pattern: found for pattern in PATTERNS if (found := grouped_by(pattern)) is not None}

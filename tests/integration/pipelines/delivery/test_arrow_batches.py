@@ -158,7 +158,7 @@ SHAPES = {
 @pytest.mark.parametrize(
     ("shape", "source", "scan"),
     [
-        *(pytest.param(name, {}, READS, marks=full if at > 3 else (), id=name) for at, name in enumerate(SHAPES)),
+        *(pytest.param(name, {}, READS, marks=full if at > 1 else (), id=name) for at, name in enumerate(SHAPES)),
         pytest.param("headers", {"kafka.isolation.level": "read_uncommitted"}, SPARK_READS, id="Spark reads"),
         pytest.param("partition id", {"minPartitions": 5}, READS, marks=full, id="minPartitions"),
     ],
@@ -538,6 +538,7 @@ def test_small_batches_are_left_to_spark_and_no_topic_is_created(job, monkeypatc
     assert [] == [each for each in job.admin.topics() if each.startswith(f"{job.name}-query")]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("shape", "options", "writers"),
     [

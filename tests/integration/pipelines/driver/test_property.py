@@ -46,6 +46,7 @@ def test_results_that_were_held_back_are_not_late(tmp_path, kafka, unique, point
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live, kind=DelayedFile)
 
 
+@pytest.mark.full
 def test_the_latest_value_does_not_depend_on_which_task_committed_first(tmp_path, kafka, unique, points):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, 0, is_live=False, kind=LatestFile)
 

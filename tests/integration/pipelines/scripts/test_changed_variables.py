@@ -15,6 +15,7 @@ from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from tests.support.script_driver import ScriptPipeline
 
 
+@pytest.mark.full
 def test_each_change_reaches_the_undelivered_row(settings, unique, script_spark, monkeypatch):
     seen = []
 

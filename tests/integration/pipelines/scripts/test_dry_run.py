@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from ops.scripts import deploy
 from tests.integration.pipelines.metastore.test_unused_topics import site
 from tests.support.feed import create_topic
@@ -20,6 +22,7 @@ writer.queryName("totals").outputMode("update").start().awaitTermination()
 """
 
 
+@pytest.mark.full
 def test_a_dry_run_of_a_new_script_reports_what_its_deploy_then_does(site, kafka, tmp_path, monkeypatch):
     inspect, inspections = deploy._inspect, []
 

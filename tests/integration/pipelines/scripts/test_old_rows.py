@@ -119,6 +119,7 @@ def world(settings, unique, monkeypatch):
         yield made
 
 
+@pytest.mark.full
 def test_a_split_trigger_keeps_its_id_records_and_time_through_a_kill_at_every_step(world, monkeypatch):
     # Compaction may have removed the older records of the batch log.
     monkeypatch.setattr(BatchesLog, "done_record", lambda *_: None)

@@ -15,12 +15,10 @@ USUAL = (
     "enrich_static",
     "group_state",
     "join_full_outer",
-    "join_then_window",
     "processor_timers",
     "python_udfs",
     "sessions_append",
     "sliding_append",
-    "statistics",
     "top_shops",
     "union_topics",
 )

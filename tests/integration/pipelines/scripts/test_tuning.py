@@ -111,6 +111,7 @@ def test_a_number_that_the_script_sets_after_its_session_began_stays(session, pi
     assert 3 == query.partitions
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_checkpoint_of_200_partitions_keeps_them_and_its_state(session, pipeline, query, version):
     with configured(session, CHEAP_FILES):
