@@ -15,6 +15,7 @@ PATCHING_CALL = re.compile(
 )
 # These match a form of patching, but only set data.
 NO_PATCHES = {
+    "pipelines/metastore/database.py",
     "pipelines/operators/flow/task.py",
     "pipelines/operators/processor/frames.py",
     "pipelines/spark/root_cause.py",
