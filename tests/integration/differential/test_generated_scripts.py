@@ -19,7 +19,7 @@ from tests.support.differential.sides import Rollforward, StockSpark
 from tests.support.waiting import await_
 
 # The first ten, and those that have failed.
-USUAL, FULL = "0,9", "1-8,39,49,51,68,75,82,94,95"
+USUAL, FULL = "0", "1-9,39,49,51,68,75,82,94,95"
 # By default the driver computes small batches itself. So that kills hit Spark's jobs too, every second seed changes that.
 _WAYS = [{}, {"small_batch_records": 0}, {}, {"script_arrow": False}]
 

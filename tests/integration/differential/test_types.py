@@ -181,6 +181,7 @@ def accepted(session, frame, file_format):
     return [name for name in frame.columns if supports(frame._jdf.schema().apply(name).dataType())]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1, LARGE])
 def test_a_callback_gets_every_type_and_appends_it(session, result, tmp_path, size):
     seen, names = [], accepted(session, result[0], "Parquet")

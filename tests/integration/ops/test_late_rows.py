@@ -98,6 +98,7 @@ def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_lat
     assert ["pairs"] == [query for query, seconds in series["rollforward_lag_seconds"].items() if seconds]
 
 
+@pytest.mark.full
 def test_a_backfill_clears_only_the_late_rows_that_it_covers(desk, monkeypatch):
     rows = Recomputes(desk.registry.engine)
     requests = BackfillRequests(rows, desk.name, "hops", lambda: True, kafka=desk.settings.kafka_config())

@@ -23,7 +23,6 @@ from statestore.failpoints import (
     INDEXED_POINTS,
     SECONDARY_OPENING_POINTS,
     SECONDARY_POINTS,
-    SPILL_POINTS,
     STORE_POINTS,
     STORE_RESTORE_POINTS,
     arm,
@@ -126,10 +125,10 @@ class Child:
 
 @pytest.mark.parametrize(
     ("mechanism", "point"),
-    # Only the spill failpoints are specific to "auto". Its others belong to the mechanism that it delegates to.
+    # CI kills at each failpoint once, with the first mechanism that reaches it.
     [
-        pytest.param(*at, marks=pytest.mark.slow if at[0] == "auto" and at[1] not in SPILL_POINTS else ())
-        for at in POINTS
+        pytest.param(*at, marks=pytest.mark.slow if at[1] in (point for _, point in POINTS[:index]) else ())
+        for index, at in enumerate(POINTS)
     ],
 )
 def test_a_store_killed_at_a_failpoint_is_at_one_version_and_continues(

@@ -233,6 +233,7 @@ def test_a_delta_table_by_name_that_has_its_own_partitions(job):
     assert READS in last_plan(query) and job.steps.startswith("all in Arrow; Spark writes its files")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("more", [(), ("uuid() AS id",)], ids=["Arrow writes", "Spark writes"])
 def test_the_current_time_is_the_batchs_also_in_a_replay(job, more):
     def build(records):
@@ -291,6 +292,7 @@ def break_reader(monkeypatch, fail):
     monkeypatch.setattr("pipelines.script_runtime.arrow_batches.source.RangeReader", lambda *_: partial(map, fail))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "after"), [("error", "file"), ("crash", "file"), pytest.param("crash", "manifest", marks=full)]
 )

@@ -72,6 +72,7 @@ def test_a_declared_table_is_in_the_lineage_and_shows_the_commits_of_a_merge_and
     assert {silver, dg.AssetKey([gold.name, "job"])} == deps[dg.AssetKey([gold.name, "copy"])]
 
 
+@pytest.mark.full
 def test_a_sink_is_summarized_when_its_query_ends(lake):
     job = lake.deploy(
         "raw",

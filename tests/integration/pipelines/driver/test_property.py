@@ -31,6 +31,7 @@ def test_the_test_runner_agrees_with_the_model(kind, seed):
     assert _tested(file) == _expected(file), file.sql("p")
 
 
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.full)], ids=["backlog", "live"])
 @pytest.mark.parametrize("seed", SEEDS)

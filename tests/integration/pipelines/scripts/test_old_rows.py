@@ -152,6 +152,7 @@ def test_with_a_kafka_sink_only_the_open_batch_is_computed_again(world):
     assert sorted([*written, "a=3"]) == [each for each in world.results() if each != "a=2"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lost", ["source", pytest.param("changelog", marks=pytest.mark.full)])
 def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_loses_none(world, lost):
     world.fail_second_trigger("a b")
@@ -203,6 +204,7 @@ def test_only_a_replacement_that_changes_something_discards_them(world, monkeypa
     assert not are_kept()
 
 
+@pytest.mark.full
 def test_rows_of_other_variables_that_cannot_be_computed_again_can_be_kept(world, monkeypatch):
     def start():
         row, body = world.definition()

@@ -9,18 +9,14 @@ from tests.support.pyspark_jobs.oracle import JOBS, crowded_batches, on_our_engi
 # A processor is called once per key and batch, so its rows can depend on how a trigger is split.
 UNSPLIT = {"group_state", "processor_rows", "processor_timers"}
 NAMES = sorted(path.stem for path in JOBS.glob("*.py") if path.stem != "shop")
-# One script for each kind of operator.
+# The main kinds of operator.
 USUAL = (
     "deduplicate_within_watermark",
-    "enrich_static",
     "group_state",
     "join_full_outer",
-    "processor_timers",
     "python_udfs",
     "sessions_append",
     "sliding_append",
-    "top_shops",
-    "union_topics",
 )
 
 
@@ -46,6 +42,7 @@ sold.join(returned, on, "{}").select("o.id", "r.id").writeStream.foreachBatch(sa
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "condition"), [("full", "o.shop = r.shop"), ("inner", "nullif(o.shop, '') = nullif(r.shop, '')")]
 )

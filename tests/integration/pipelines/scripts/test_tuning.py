@@ -123,6 +123,7 @@ def test_a_checkpoint_of_200_partitions_keeps_them_and_its_state(session, pipeli
     assert (f"v{version}", 200, list(range(400))) == (query.offset_log, query.partitions, sorted(query.ids))
 
 
+@pytest.mark.full
 def test_a_new_checkpoint_that_would_not_store_the_number_is_not_sized(session, pipeline, query):
     with configured(session, {**CHEAP_FILES, OFFSET_LOG: "2"}):
         for count in (300, 400):

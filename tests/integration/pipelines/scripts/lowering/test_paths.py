@@ -183,6 +183,7 @@ def test_an_unsupported_step_stays_in_spark_and_the_rest_does_not(script_spark, 
     assert evaluation in found
 
 
+@pytest.mark.full
 def test_a_spark_job_hands_odd_records_to_spark_in_order_and_survives_a_retry(
     script_spark, kafka, unique, tmp_path_factory
 ):
