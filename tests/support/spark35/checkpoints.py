@@ -57,7 +57,9 @@ def batches_of(case):
 def unpacked(case, folder, path=ARCHIVE):
     """Unpack a case. Returns its checkpoint, and its results per batch of input as `oracle.on_spark` gives them."""
     with tarfile.open(path) as archive:
-        archive.extractall(folder, [each for each in archive if each.name.startswith(f"{case}/")], filter="data")
+        # Python before 3.11.4 has no filters.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder, [each for each in archive if each.name.startswith(f"{case}/")])
     return folder / case / "checkpoint", json.loads((folder / case / "results.json").read_text())
 
 
