@@ -24,7 +24,7 @@ EVERY_DAY := ^  make (demo|test|lint|types|docs|site)[ ]
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test journeys test-integration test-release test-nightly test-long test-full test-installed test-upgrade test-kubernetes slow crash \
+.PHONY: help setup demo test journeys test-integration test-prerelease test-release test-nightly test-long test-full test-installed test-upgrade test-kubernetes slow crash \
 	simulate crash-matrix crash-cluster bench bench-nexmark bench-recovery bench-stores game-day monitoring lint types docs site screenshots lock clean
 
 help:
@@ -65,6 +65,10 @@ journeys: setup ## follow users' stories in the real commands, one after the oth
 test-integration: PROCESSES ?= 4
 test-integration: setup ## run the journeys and the integration tests, which cover every guarantee of the README
 	@$(PYTEST) --durations 20 tests/integration tests/journeys $(TESTS)
+
+test-prerelease: PROCESSES ?= 4
+test-prerelease: setup ## run the integration tests for which CI has no time; the release check includes them
+	@$(PYTEST) --durations 20 -m "prerelease and not full and not slow" tests/integration $(TESTS)
 
 test-release: setup ## run the release check: CI, kills, faults, upgrades; needs root, resumes (RELEASE="--only PART")
 	@$(BIN)/python -m tests.release $(RELEASE)

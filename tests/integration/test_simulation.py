@@ -13,13 +13,14 @@ from tests.support.simulation.bugs import BUGS
 from tests.support.simulation.draw import draw
 from tests.support.simulation.scheduler import Scheduler
 
+pytestmark = pytest.mark.prerelease
+
 
 def simulate(*arguments):
     command = [sys.executable, "-m", "tests.support.simulation", "--seconds", "3600", *map(str, arguments)]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.full
 def test_every_workload_is_exact_through_faults():
     done = simulate("--seed", 1, "--count", 7)
     assert done.returncode == 0, done.stdout + done.stderr

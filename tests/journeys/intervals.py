@@ -3,5 +3,5 @@
 # The guide to backfills has '5 * * * *'.
 BACKFILL_CRON = "* * * * *"
 
-# With Spark's default of 10 ms, the idle queries of a long journey take more CPU than its commands.
+# Spark's default is 10 ms, at which idle queries keep the broker busy for all of a long journey.
 POLLING_DELAY = "250ms"

@@ -11,11 +11,15 @@ from tests import ROOT
 
 
 class Collected(NamedTuple):
-    """`is_long` if it is marked `full` or `slow`. `parameters` is the text of its parameters' values."""
+    """`is_long` if it is marked `full`, `slow` or `prerelease`, and `is_prerelease` if it has only the last of these.
+
+    `parameters` is the text of its parameters' values.
+    """
 
     id: str
     is_long: bool
     parameters: str
+    is_prerelease: bool = False
 
     @property
     def file(self):
@@ -44,7 +48,8 @@ def pytest_addoption(parser):
 def pytest_collection_finish(session):
     found = []
     for item in session.items:
-        is_long = any(marker.name in ("full", "slow") for marker in item.iter_markers())
+        marks = {marker.name for marker in item.iter_markers()} & {"full", "slow", "prerelease"}
         values = item.callspec.params.values() if hasattr(item, "callspec") else ()
-        found.append((item.nodeid, is_long, repr([each for each in values if isinstance(each, str | tuple)])))
+        parameters = repr([each for each in values if isinstance(each, str | tuple)])
+        found.append(Collected(item.nodeid, bool(marks), parameters, is_prerelease=marks == {"prerelease"}))
     session.config.getoption("listing").write_text(json.dumps(found))

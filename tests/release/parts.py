@@ -12,13 +12,14 @@ from tests import ROOT
 
 # The named parts that a release must pass, besides CI.
 RELEASE_CHECK = (
-    *("failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
+    *("prerelease", "failpoints-servers", "failpoints-driver", "simulation", "upgrade"),
     *("spark-4.1", "spark-4.3", "production", "matrix-script", "installed-demo"),
 )
 RELEASE_SEED = 7
 # A need is the name of a program on PATH, or this.
 ROOT_USER = "root"
 _INSTALLED = "tests/integration/installed"
+_UNDO_TABLE = "docs/reference/rewind.md"
 _INSTALLED_DEMO = "tests/release/ops/test_installed_demo.py"
 _DEMO_TESTS = (
     "test_the_demo_counts_every_flight_once_on_the_bundled_java",
@@ -91,7 +92,8 @@ def release_parts():
 
 
 def named_parts():
-    return [*_named_tests(), *_short_matrices()]
+    prerelease = Part("prerelease", _make("test-prerelease"), ("tests/integration",), reads=(_UNDO_TABLE,))
+    return [prerelease, *_named_tests(), *_short_matrices()]
 
 
 def ci_parts():
@@ -101,7 +103,7 @@ def ci_parts():
         "lint": {"reads": ("tests",)},
         "types": {},
         "test": {"paths": ("tests/unit",)},
-        "test-integration": {"paths": ("tests/journeys", "tests/integration"), "reads": ("docs/reference/rewind.md",)},
+        "test-integration": {"paths": ("tests/journeys", "tests/integration"), "reads": (_UNDO_TABLE,)},
         # The wheel has the runbooks.
         "test-installed": {"paths": (_INSTALLED,), "reads": ("docs/runbooks",)},
     }
@@ -184,7 +186,7 @@ def nightly_parts(tests):
     """The parts for those of the collected `tests` that CI leaves out, and for the fault runs."""
     by_file = defaultdict(list)
     for test in tests:
-        if test.is_long:
+        if test.is_long and not test.is_prerelease:
             by_file[test.file].append(test)
     parts = named_parts()
     named = [ICEBERG, *(path for part in _named_tests() for path in part.paths if not path.startswith(REHEARSAL))]

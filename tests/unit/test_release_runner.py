@@ -41,13 +41,15 @@ def tests():
 
 
 def selected(parts, tests):
-    """The ids of the tests that the parts' pytest commands select."""
+    """The ids of the tests that the parts' commands select, except for those of CI."""
     selectors = [
         word for part in parts if "pytest" in part.command for word in part.command if word.startswith("tests/")
     ]
     files = {selector.partition("::")[0] for selector in selectors}
     candidates = [test for test in tests if test.is_long and (test.file in files or test.is_within(files))]
-    return {test.id for test in candidates if test.is_within(selectors)}
+    chosen = {test.id for test in candidates if test.is_within(selectors) and not test.is_prerelease}
+    folders = [path for part in parts if "test-prerelease" in part.command for path in part.paths]
+    return chosen | {test.id for test in tests if test.is_prerelease and test.is_within(folders)}
 
 
 def in_ci(tests):
@@ -63,6 +65,11 @@ def test_every_test_is_in_one_tier(tests):
     nightly = selected(nightly_parts(tests), tests) | {test.id for test in tests if test.is_within([ICEBERG])}
     assert {stray.id} == {test.id for test in tests} - in_ci(tests) - nightly
     assert set() == in_ci(tests) & nightly
+
+
+def test_the_release_check_runs_every_prerelease_test(tests):
+    marked = {test.id for test in tests if test.is_prerelease}
+    assert marked and marked <= selected(release_parts(), tests)
 
 
 def test_ci_runs_every_journey(tests):
@@ -114,7 +121,8 @@ def test_actionlint_accepts_the_workflows():
 def test_every_test_that_a_part_names_exists(tests):
     named = [path for part in named_parts() if "pytest" in part.command for path in part.paths]
     assert named
-    assert [] == [path for path in named if not any(test.is_long and test.is_within([path]) for test in tests)]
+    long_tests = [test for test in tests if test.is_long and not test.is_prerelease]
+    assert [] == [path for path in named if not any(test.is_within([path]) for test in long_tests)]
 
 
 def test_the_release_check_kills_at_every_failpoint_of_the_commit_protocol(tests):

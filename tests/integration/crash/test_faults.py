@@ -44,6 +44,8 @@ from tests.support.pipeline import PipelineUnderTest
 from tests.support.stores import all_differences, store_differences
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.prerelease
+
 
 def with_poison(pipeline: PipelineUnderTest, *keys: int) -> None:
     """Make the deployed plan fail on these keys between READ and WRITE."""

@@ -127,7 +127,7 @@ def test_a_kill_at_a_step_of_a_joint_commit_changes_nothing(clicks, point):
     clicks.run_batch()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_backlog_moves_the_tasks_to_servers_and_a_second_driver_takes_them_back(clicks):
     clicks.send_backlog()
     clicks.require_exact()

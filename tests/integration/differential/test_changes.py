@@ -230,7 +230,7 @@ def test_a_function_takes_over_from_a_kafka_sink_through_kills(topics, ours):
     assert [("a", 2)] == after(ours, counting("a"))
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_fresh_start_on_the_engine_has_new_state_and_the_sink_skips_nothing(world, topics, ours):
     old = Version(unique_by("id"), sink="parquet")
     new = replace(old, steps=unique_by("id", "kind"), checkpoint="new")
@@ -292,7 +292,7 @@ def test_a_query_without_state_can_return_to_its_kafka_sink(topics, ours):
         assert [(number, "a")] == after(ours, Version(plain, sink=sink))
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_old_windows_are_emitted_once_they_have_the_watermark_also_after_a_rewind(topics, ours):
     topics.send("a", 2, 3, 4, 20)
     assert [(2, 2), (4, 1), (20, 1)] == after(ours, UNMARKED)

@@ -97,7 +97,7 @@ def last_total(job):
     return max(job.rows(), key=lambda row: row["batch"])["total"]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("is_queued", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_a_dead_letter_of_a_trigger_that_was_rolled_back_counts_once(world, is_queued):
     job = world.job(sink="callback", mode="complete")
@@ -181,7 +181,7 @@ def test_a_sum_returns_to_a_point_after_compaction_with_code_that_stores_more(wo
     assert {"total": 36, "least": 5} == job.rows()[-1]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_replay_keeps_ids_that_recur_days_apart(world):
     def deduplicated(values):
         rows = values.selectExpr("v", "left(v, 1) AS id", "timestamp_seconds(86400 * int(right(v, 1))) AS at")

@@ -21,6 +21,7 @@ def written(folder, mode, result):
     return folder / "job.py"
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", mostly_full(QUERIES, "distinct-key"))
 def test_late_rows_and_triggers_agree_with_spark(session, tmp_path, name):
     script = written(tmp_path, *QUERIES[name])

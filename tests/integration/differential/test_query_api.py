@@ -18,6 +18,8 @@ from tests.support.differential import query_api as scripts
 from tests.support.pyspark_jobs.oracle import compiled
 from tests.support.script_session import start_script_session
 
+pytestmark = pytest.mark.prerelease
+
 _STREAMING = "org.apache.spark.sql.execution.streaming"
 _OPTIONS = {
     "spark.sql.shuffle.partitions": "1",

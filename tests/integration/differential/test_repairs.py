@@ -163,7 +163,7 @@ def test_a_rewind_of_a_table_that_another_query_joins_must_be_allowed(started):
     assert set(lake.rows("orders")) <= set(lake.right_rows("orders"))
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_rewind_of_a_filter_by_the_clock_must_be_allowed(started):
     lake = started(*SHAPES["filter by the clock"])
     lake.process(RECORDS[0][:3])

@@ -132,6 +132,7 @@ def on_spark(session, tmp_path_factory):
     return run
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", mostly_full(QUERIES, "distinct-payload"))
 def test_an_operator_in_the_driver_gives_the_values_of_spark(session, on_spark, name):
     script, expected = on_spark(name)
@@ -181,7 +182,7 @@ def accepted(session, frame, file_format):
     return [name for name in frame.columns if supports(frame._jdf.schema().apply(name).dataType())]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("size", [1, LARGE])
 def test_a_callback_gets_every_type_and_appends_it(session, result, tmp_path, size):
     seen, names = [], accepted(session, result[0], "Parquet")

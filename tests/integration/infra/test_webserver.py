@@ -24,6 +24,8 @@ from infra.dagster import Dagster
 from infra.webserver import Gate
 from tests import ROOT
 
+pytestmark = pytest.mark.prerelease
+
 DEFINITIONS = ROOT / "tests" / "support" / "infra" / "definitions"
 MUTATION = "mutation { setNuxSeen }"
 OWN, EVIL = "127.0.0.1:3000", "https://evil.example"

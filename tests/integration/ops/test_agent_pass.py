@@ -49,6 +49,7 @@ def restarted(rows, name, agent):
     rows.registry.driver_seen(name, **process, state=RUNNING)
 
 
+@pytest.mark.prerelease
 def test_a_pass_over_thirty_restarted_pipelines_takes_at_most_thirty_round_trips(tmp_path, monkeypatch):
     monkeypatch.setattr(watcher, "_REVIEW_S", 0.0)
     with closing(Postgres()) as server, closing(Relay(server.port)) as relay, closing(Registry(relay.url)) as registry:

@@ -91,7 +91,7 @@ def test_deploying_an_unknown_topic_names_it(cli: Cli, unique: str, tmp_path: Pa
     assert unique in told["message"]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_pipeline_from_file_to_query(cli: Cli, source: str, kafka: str, tmp_path: Path) -> None:
     (tmp_path / "a.sql").write_text(SQL.format(topic=source, table="t"))
 

@@ -198,6 +198,7 @@ def silent_driver(service, process):
     service.registry.driver_seen(service.name, **driver, state="stopped", error="")
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("dry_run", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_a_backfill_sends_its_range_and_fills_each_partition(service, project, living_driver, dry_run):
     """The test answers the request in place of a driver. The release test has a real one."""
@@ -265,6 +266,7 @@ def test_a_dropped_pipeline_is_not_shown_as_healthy_and_a_new_one_is_named(servi
     assert f"no longer has {name}/job" in failure(own.materialize(f"{name}/job"))
 
 
+@pytest.mark.prerelease
 def test_a_schedule_runs_the_checks_in_the_service(service, project):
     own = project(attributes=TRANSLATION)
     schedule = own.repository.get_schedule_def("rollforward_check_health_by_the_clock")
@@ -327,7 +329,7 @@ def test_it_prunes_its_own_routine_history_and_nothing_else(service, project, mo
     assert ["theirs"] * 8 == [(e.asset_materialization or e.asset_check_evaluation).description for e in copies]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_start_recover_and_stop_with_an_asset_downstream(service, project, machine):
     own, name, job = project(attributes=TRANSLATION, code=OWN_ASSETS), service.name, dg.AssetKey(["live", "job"])
 
@@ -380,6 +382,7 @@ def test_start_recover_and_stop_with_an_asset_downstream(service, project, machi
     assert own.shown("live/snapshots")["bytes"] > 0
 
 
+@pytest.mark.prerelease
 def test_the_code_location_fails_without_a_configuration_and_leaves_no_folder(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ROLLFORWARD_")}
     command = [sys.executable, "-m", "dagster", "asset", "list", "-m", "ops.dagster.definitions"]

@@ -73,6 +73,7 @@ def test_observation_metadata_is_numeric(world: World, instance: dg.DagsterInsta
     assert figures["offsets"].value == {"0": [0, 1]}
 
 
+@pytest.mark.prerelease
 def test_a_tick_is_bounded_and_the_next_continues_where_it_ended(world: World, instance: dg.DagsterInstance) -> None:
     world.deploy("sales")
     world.add_batches("sales", BATCHES_PER_TICK_MAX + 5)

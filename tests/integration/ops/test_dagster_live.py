@@ -68,6 +68,7 @@ def test_each_change_of_state_shows_with_the_next_tick(world, instance, living_d
     assert state(instance) == ("stopped", "ERROR")
 
 
+@pytest.mark.prerelease
 def test_the_lag_of_a_stopped_pipeline_follows_its_source_topic(world, instance, kafka, unique, monkeypatch):
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
     create_topic(kafka, unique)
@@ -188,6 +189,7 @@ def test_a_downstream_condition_fires_once_for_new_batches(world, instance, cond
     assert requested == [0, 1, 0, 1]
 
 
+@pytest.mark.prerelease
 def test_check_results_stay_visible_when_new_batches_are_reported(world, instance, kafka, monkeypatch):
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", kafka)
     monkeypatch.setenv("ROLLFORWARD_SNAPSHOT_URL", "off")

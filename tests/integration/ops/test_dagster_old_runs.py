@@ -23,6 +23,8 @@ from ops.machine.environment import settings_now
 from tests.support.databases import Postgres
 from tests.support.ops.dagster_world import World, world
 
+pytestmark = pytest.mark.prerelease
+
 __all__ = ["world"]
 SOON = datetime.now(UTC) + timedelta(hours=1)
 on_each_storage = pytest.mark.parametrize(

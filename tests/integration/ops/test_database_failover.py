@@ -22,6 +22,8 @@ from tests.support.metastore import LocalLog
 from tests.support.ops.agent_group import process_on
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.prerelease
+
 
 @pytest.fixture(scope="module")
 def servers():

@@ -109,6 +109,7 @@ def stopped(kafka, unique, tmp_path, monkeypatch):
         yield pipeline
 
 
+@pytest.mark.prerelease
 def test_the_lag_of_a_stopped_join_follows_both_topics_until_its_last_stage_has_finished(stopped):
     stopped.deploy_join()
     assert (0, 0.0, "caught up") == ((lag := stopped.lag()).offsets, lag.seconds, lag.text)

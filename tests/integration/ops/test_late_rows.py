@@ -56,7 +56,7 @@ def deployed(desk, monkeypatch):
     desk.deploy(SQL)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_late_rows(desk):
     for topic in ("in", "paid"):
         send(desk, topic, 100)
@@ -98,7 +98,7 @@ def test_status_has_the_watermarks_and_dead_letters_offers_backfills_for_the_lat
     assert ["pairs"] == [query for query, seconds in series["rollforward_lag_seconds"].items() if seconds]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_backfill_clears_only_the_late_rows_that_it_covers(desk, monkeypatch):
     rows = Recomputes(desk.registry.engine)
     requests = BackfillRequests(rows, desk.name, "hops", lambda: True, kafka=desk.settings.kafka_config())

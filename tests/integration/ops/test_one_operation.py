@@ -51,7 +51,7 @@ def over_http(job, **request):
     return TypeAdapter(AnyOperationIn).validate_python(request).run(work)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_every_front_end_of_a_backfill_waits_for_its_sql_sink(job, tmp_path):
     def send(at_ms):
         job.send(json.dumps({"id": "a", "ms": at_ms}))

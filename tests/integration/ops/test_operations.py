@@ -43,7 +43,7 @@ def rejected(call, *arguments, **options):
     return raised.value.status, str(raised.value)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_the_guides_backfill_adds_a_late_order_once(sales, capsys):
     before = sales.cents()[0]
     sales.order(DAY, 5)
@@ -94,7 +94,7 @@ def test_a_failed_operation_has_its_reason(sales):
     assert "failed" == raised.value.operation.state
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_another_server_ends_or_continues_what_a_killed_one_began(sales, tmp_path):
     stored, done = OPERATION_POINTS
     killed = Client(sales.server.url, TOKEN, outage_s=0)

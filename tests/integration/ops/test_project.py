@@ -90,6 +90,7 @@ def test_a_mistake_names_its_pipeline(tmp_path, entry, told):
         read_manifest(tmp_path)
 
 
+@pytest.mark.prerelease
 def test_up_starts_the_api_and_down_stops_it(settings):
     from urllib.request import Request, urlopen
 

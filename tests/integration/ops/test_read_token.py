@@ -35,6 +35,7 @@ def allowed(url, api, token=READ_TOKEN, rejected=403):
     return {route: answer for route, answer in answers.items() if answer.status_code != rejected}
 
 
+@pytest.mark.prerelease
 def test_serve_allows_only_metrics_and_status_and_they_quote_no_record(world, kafka, tmp_path, monkeypatch):
     world.deploy("p")
     world.dead_driver("p", state="failed", error="cannot parse card-4111")

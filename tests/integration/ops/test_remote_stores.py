@@ -100,7 +100,7 @@ def machines(settings, unique, tmp_path, monkeypatch):
             server.wait()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_the_commands_reach_the_stores_of_every_stage(machines):
     name, world = machines.name, machines.world
     row, _ = deploy(REGROUPED.format(topic=name), name, machines.settings, world.registry)

@@ -44,7 +44,7 @@ def single(settings, unique, monkeypatch):
         yield made
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_the_command_and_the_job_rescale_a_sql_pipeline(pipeline, instance):
     name = pipeline.name
     pipeline.run_round()

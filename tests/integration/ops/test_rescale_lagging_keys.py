@@ -21,7 +21,7 @@ CREATE TABLE minutes AS SELECT city, COUNT(*) AS n FROM timed
 """
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_keys_that_are_days_apart_are_all_counted_in_one_task(settings, unique, monkeypatch):
     days = dict(zip(CITIES, tasks_of(pa.array(CITIES, pa.binary()), 4).tolist(), strict=True))
     assert {0, 1, 2, 3} == set(days.values())

@@ -87,7 +87,7 @@ def shop(settings, unique, tmp_path):
         yield made
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_stop_for_the_preview_outlasts_a_kill_and_a_rejection_until_the_undo(shop, tmp_path):
     settings, registry, name = shop.target
     stop = partial(stop_for_preview, *shop.target, UNDO, lambda *_: None)

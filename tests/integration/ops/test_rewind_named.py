@@ -77,7 +77,7 @@ def shop(settings, unique, tmp_path):
         yield made
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_query_that_selects_by_the_clock_is_spared_or_accepted_by_name(shop, points, instance, monkeypatch):
     undo, recent = ("--before-revision", "2", "--revert"), f"{shop.name}.recent"
     assert f"This rewind needs --allow-differences {recent}." in " ".join(shop.cli(*undo, "--dry-run").stdout.split())

@@ -82,6 +82,7 @@ def agent(settings, kafka, unique, tmp_path):
         yield made
 
 
+@pytest.mark.prerelease
 def test_a_restarted_agent_starts_what_should_run_and_records_why(agent):
     agent.start("--stop-drivers")
     first = agent.processes_input()

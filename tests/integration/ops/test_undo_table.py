@@ -119,7 +119,7 @@ def world(settings, unique, tmp_path):
         yield world
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_each_row_about_scripts_agrees_with_deploy(world):
     cases = {name: case for name, case in documented().items() if case[1] not in SQL}
     rows = pa.table({"at": pa.array([0], pa.timestamp("us", "UTC")), "value": ["a"]})

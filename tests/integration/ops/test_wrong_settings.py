@@ -89,6 +89,7 @@ def shown(file=b"", **variables):
             return "".join(traceback.format_exception(error))
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", Settings.model_fields)
 @settings(derandomize=True, max_examples=5)
 @given(value=values)

@@ -98,7 +98,7 @@ def test_a_run_that_has_read_to_its_ends_confirms_its_time_though_the_topic_is_b
     assert DAY[-1] - 10 * MINUTE == job.commit(job.marks).complete_ms
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_reset_takes_back_a_confirmed_time(job):
     deployed(job, ALONE)
     job.send(WRONG, *DAY)
@@ -123,7 +123,7 @@ def test_the_log_of_an_earlier_release_confirms_a_time_only_without_unread_recor
         assert job.commit(job.marks).complete_ms is None
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_query_waits_for_the_backlog_of_the_query_that_feeds_it(job):
     deployed(job, CHAINED)
     job.send(WRONG, *DAY)

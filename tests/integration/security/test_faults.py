@@ -179,6 +179,7 @@ def test_a_closed_port_is_unreachable_and_an_unknown_certificate_is_a_fault_of_t
         assert "tls" == fault and "certificate verify failed" in text
 
 
+@pytest.mark.prerelease
 def test_doctor_names_each_missing_permission(site, broker_folder):
     assert [] == denials(broker_folder, site.name), "`acls` needs no permission"
     [error] = site.errors()

@@ -79,6 +79,7 @@ def test_kafka_writes_in_a_callback_need_their_own_prefix() -> None:
     assert [("transactional-id", "rollforward-"), ("group", "rollforward-")] == [(a.resource, a.name) for a in more]
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("code", [0, 3])
 def test_a_shell_runs_the_printed_commands_until_one_fails(guarded, tmp_path, code):
     tool = tmp_path / "kafka-acls.sh"

@@ -15,6 +15,8 @@ import pytest
 from statestore.columnar.jit import compiled, read_only
 from statestore.runtime import compiling
 
+pytestmark = pytest.mark.prerelease
+
 PROGRAM = """
 import sys
 sys.path.insert(0, {folder!r})
@@ -73,7 +75,6 @@ def test_a_process_goes_on_without_a_lock_that_is_never_released(tmp_path: Path,
     assert not compiling.is_compiling(os.getpid())
 
 
-@pytest.mark.full
 def test_a_change_to_another_file_is_compiled_in(tmp_path: Path) -> None:
     loop = LOOP.replace("return found", "return other.scaled(found) + ADDED")
     (tmp_path / "loop.py").write_text(f"import other\nfrom other import ADDED\n{loop}")

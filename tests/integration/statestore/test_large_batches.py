@@ -23,6 +23,8 @@ from statestore.store import Isolation
 from tests.support.killed import run_child
 from tests.support.task import PLAN, TaskWorld, commit_rows, config_of, stage_rows, state_rows
 
+pytestmark = pytest.mark.prerelease
+
 MIB = 1 << 20
 SMALL = UncommittedConfig(bytes_max=64 * 1024)
 MINUTE, BEGIN = 60_000, 1_700_000_040_000

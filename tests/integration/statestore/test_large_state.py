@@ -91,6 +91,7 @@ def some_range(draw):
     return lower, draw.choice([end, group + some_bytes(draw), *beyond])
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("number", range(3))
 def test_reads_and_scans_equal_a_models_through_builds_rollbacks_and_recoveries(owner, monkeypatch, number):
     monkeypatch.setattr(key_filter, "_SCANNED_PER_READ", 20)

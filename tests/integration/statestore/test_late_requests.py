@@ -25,6 +25,8 @@ from tests.support.feed import read_topic
 from tests.support.late_requests import ADD_PARTITIONS, END_TXN, PRODUCE, TXN_OFFSET_COMMIT, LateRequests
 from tests.support.task import COMPACT, PLAN, TaskWorld, commit_rows, state_rows
 
+pytestmark = pytest.mark.prerelease
+
 At = Callable[..., None]
 
 

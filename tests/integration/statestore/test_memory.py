@@ -23,6 +23,8 @@ from tests.support.counting import Input
 from tests.support.statestore.fixtures import ONE
 from tests.support.task import TaskWorld
 
+pytestmark = pytest.mark.prerelease
+
 MIB = 1024 * 1024
 UNCOMMITTED_BYTES_MAX = 8 * MIB
 COPY_BYTES_MAX = MIB
@@ -62,7 +64,6 @@ def measured(how: str, folder: Path, *arguments: str, written: int = WRITTEN) ->
     return figures
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("mechanism", ["auto", "secondary_store"])
 def test_memory_is_bounded_by_the_configuration_however_much_is_written(tmp_path: Path, mechanism: str) -> None:
     assert BOUND < WRITTEN

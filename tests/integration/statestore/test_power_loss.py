@@ -183,6 +183,7 @@ def without_spares(folder: Path) -> None:
             path.unlink()
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", ["running", "reopened", "flushed"])
 def test_a_manifest_truncated_anywhere_is_reported_or_gives_an_older_version(tmp_path: Path, kind: str) -> None:
     """Its newer records list SST files whose logs are gone, created and dropped column families, and what the last open
@@ -295,6 +296,7 @@ SECONDARY_POINTS = {
 }
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("point", SECONDARY_POINTS)
 def test_power_loss_while_a_secondary_store_is_copied_leaves_the_old_or_the_new_version(
     tmp_path: Path, point: str

@@ -19,6 +19,8 @@ from statestore.local.checkpoint import TaskDatabase
 from statestore.rocks import files
 from tests.support.task import ROCKS
 
+pytestmark = pytest.mark.prerelease
+
 # Each flush creates a file, and each compaction deletes the earlier ones.
 OWNER = """
 import sys, time

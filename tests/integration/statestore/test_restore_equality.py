@@ -131,6 +131,7 @@ def check(store_type: str, setup: Setup, folder: Path, seed: int, *, transaction
             context.close()
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("store_type", TYPES)
 def test_a_restored_store_equals_the_live_one(store_type: str, tmp_path: Path) -> None:
     """Many seeds in memory, where they are cheap."""

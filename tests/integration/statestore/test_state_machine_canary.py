@@ -19,6 +19,8 @@ from statestore.transactions.write_buffer import WriteBuffer
 from tests.release.statestore.test_state_machine import KeyValueMachine, live
 from tests.support.statestore.fixtures import Setup
 
+pytestmark = pytest.mark.prerelease
+
 INDEXED = TransactionalMechanism.INDEXED_BATCH
 SECONDARY = TransactionalMechanism.SECONDARY_STORE
 AUTO = TransactionalMechanism.AUTO

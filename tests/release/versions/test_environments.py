@@ -50,7 +50,7 @@ def test_the_demo_is_exact(spark, tmp_path):
 
 def test_the_short_selection_passes(spark, tmp_path):
     exports = () if spark == "4.1" else (f"{_PIPELINES}/scripts/spark_state/test_export.py",)
-    run_tests(spark, tmp_path, *_PRIVATE_API, *_LIBRARIES, *exports)
+    run_tests(spark, tmp_path, "-m", "not slow and not full", *_PRIVATE_API, *_LIBRARIES, *exports)
 
 
 @pytest.mark.slow

@@ -80,6 +80,7 @@ class TableContract:
             subject.write(3)
         assert [1, 2] == subject.rows()
 
+    @pytest.mark.prerelease
     def test_a_summary_follows_the_commits_and_has_the_exact_count_or_none(self, subject):
         summaries = [None]
         for some in ((1, 2), (3,)):

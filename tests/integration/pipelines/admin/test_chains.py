@@ -29,6 +29,8 @@ from statestore.errors import InvalidInput, InvariantBroken
 from statestore.log.batch_log import slot_of
 from tests.support.chains import ChainWorld, Killed, services_of, two_stages
 
+pytestmark = pytest.mark.prerelease
+
 
 def quiet(*_):
     pass

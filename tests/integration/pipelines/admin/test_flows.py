@@ -21,6 +21,8 @@ from tests.support.console.fixtures import desk
 from tests.support.flow_desk import QUERIES, FlowDesk, in_order
 from tests.support.topic_settings import configure
 
+pytestmark = pytest.mark.prerelease
+
 __all__ = ["desk"]
 TOKEN = "a-token-of-16-chars"
 TABLES = [name for name in QUERIES if name != "pairs"]

@@ -69,7 +69,7 @@ def running(settings, unique, points):
         each.pipeline.close()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_late_flights_are_included_through_a_kill_and_a_repeat_changes_nothing(running):
     run = running()
     flights = run.data.flights

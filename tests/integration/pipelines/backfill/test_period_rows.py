@@ -38,7 +38,7 @@ def grouped_by(pattern: str) -> tuple[str, TimeGroup] | None:
     return None if found is None else (query.group_by[0].expression, found)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_rows_and_stored_keys_fall_into_the_same_period(spark: SparkSession) -> None:
     rows = spark.createDataFrame([(time_ms,) for time_ms in TIMES_MS], "`ROWTIME` bigint").coalesce(1)
     groups = {pattern: found for pattern in PATTERNS if (found := grouped_by(pattern)) is not None}

@@ -21,6 +21,8 @@ from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from tests.benchmarks import topics
 
+pytestmark = pytest.mark.prerelease
+
 
 @pytest.fixture(scope="module")
 def session(script_spark, kafka):

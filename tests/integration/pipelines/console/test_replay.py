@@ -83,6 +83,7 @@ def open_letters(desk):
     return [json.loads(line)["source_offset"] for line in desk.cli("dead-letters", "@", "--export", "-").splitlines()]
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("how", "read_again"),
     [
@@ -147,6 +148,7 @@ def test_a_correction_has_its_headers_and_needs_them_only_if_the_query_reads_the
     assert [[]] + [[("h", b"kept")]] * 4 == sorted(each.headers() or [] for each in records)
 
 
+@pytest.mark.prerelease
 def test_a_correction_reaches_only_the_query_that_rejected_it(desk, tmp_path):
     send(desk, {"shop": "a", "n": 1}, {"n": 2}, {"shop": "a", "n": "x"}, headers=[("h", b"kept")])
     tagged = ORDERS.replace("n INT", "n INT, h BYTES HEADER('h')")

@@ -32,6 +32,7 @@ def fill(desk, *rows):
     desk.result("".join(f"INSERT INTO @in VALUES {row!r};" for row in rows or [("a", 1), ("b", 1), ("a", 4), ("c", 7)]))
 
 
+@pytest.mark.prerelease
 def test_a_deployed_file_is_seen_and_read(desk):
     desk.result(SOURCE)
     desk.deploy(FILE)

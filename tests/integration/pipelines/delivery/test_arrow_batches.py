@@ -197,6 +197,7 @@ def test_a_sink_without_add_batch_gets_the_rows_of_a_topic_pattern(job):
     assert (*expected, True) == rows_on(job.here, "of_arrow")
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("kind", "shape", "options", "source", "writer"),
     [
@@ -233,7 +234,7 @@ def test_a_delta_table_by_name_that_has_its_own_partitions(job):
     assert READS in last_plan(query) and job.steps.startswith("all in Arrow; Spark writes its files")
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("more", [(), ("uuid() AS id",)], ids=["Arrow writes", "Spark writes"])
 def test_the_current_time_is_the_batchs_also_in_a_replay(job, more):
     def build(records):
@@ -257,6 +258,7 @@ def test_the_current_time_is_the_batchs_also_in_a_replay(job, more):
     assert "an earlier attempt did not finish" in [each.get("because") for each in job.events]
 
 
+@pytest.mark.prerelease
 def test_a_failing_row_gives_sparks_error_and_a_filter_repairs_it(job):
     def strict(records):
         return records.select(order(mode="FAILFAST")).writeStream.format("parquet")
@@ -292,7 +294,7 @@ def break_reader(monkeypatch, fail):
     monkeypatch.setattr("pipelines.script_runtime.arrow_batches.source.RangeReader", lambda *_: partial(map, fail))
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("fault", "after"), [("error", "file"), ("crash", "file"), pytest.param("crash", "manifest", marks=full)]
 )
@@ -342,6 +344,7 @@ def test_a_write_that_keeps_failing_is_tried_ever_more_rarely(job, monkeypatch):
     assert ([0, 1, 3], 10) == (tried, job.stored().total())
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("fault", ["crash", pytest.param("error", marks=full)])
 def test_spark_takes_over_after_a_failure_of_our_workers(job, monkeypatch, fault):
     def run():
@@ -426,6 +429,7 @@ def as_json(records):
     return records.selectExpr("to_json(from_json(string(value), 'id long, email string')) AS text")
 
 
+@pytest.mark.prerelease
 def test_each_action_follows_the_settings_that_its_function_has_changed(job):
     def run(where):
         def save(batch, _batch_id):
@@ -484,6 +488,7 @@ def test_a_backlog_follows_a_setting_of_its_function(job, monkeypatch):
     assert [('{"id":1,"email":null}', 400_000)] == seen
 
 
+@pytest.mark.prerelease
 def test_spark_decides_about_deleted_records(job):
     job.send_orders(2)
     job.here(to_parquet)
@@ -540,7 +545,7 @@ def test_small_batches_are_left_to_spark_and_no_topic_is_created(job, monkeypatc
     assert [] == [each for each in job.admin.topics() if each.startswith(f"{job.name}-query")]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("shape", "options", "writers"),
     [

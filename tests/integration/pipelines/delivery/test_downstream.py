@@ -67,7 +67,7 @@ class Chain:
         return self._lake.rows("bronze"), self._lake.rows("silver"), self._lake.rows("gold", "k", "n")
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_bug_in_bronze_is_undone_in_silver_and_gold(lake):
     chain = Chain(lake)
     chain.process(1, 2)

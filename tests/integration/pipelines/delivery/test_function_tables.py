@@ -315,7 +315,7 @@ def test_a_table_that_the_function_looks_up_counts_as_a_static_join(lake):
     rejected(lake, job, "rates, which it joins, has had rows changed", at_ms=then)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_the_target_of_each_kind_of_write_is_found(lake):
     session, table = lake.session, lake.sql_name("t")
     lake.create("t", "n LONG")

@@ -81,6 +81,7 @@ def flat(statistics, prefix=()):
         yield from flat(value, (*prefix, name)) if isinstance(value, dict) else [((*prefix, name), value)]
 
 
+@pytest.mark.prerelease
 def test_parquet_files_of_every_type_read_back_as_sparks(session, tmp_path):
     require_same(session, "parquet", *write_both(session, tmp_path, Writer("parquet"), COLUMNS, watermark="time"))
 
@@ -256,6 +257,7 @@ def test_a_replaced_driver_that_wakes_before_its_commit_adds_nothing(session, tm
     assert [0, 1, 2] == stored(session, writer)
 
 
+@pytest.mark.prerelease
 def test_a_delta_sink_that_knows_its_last_batch_runs_no_job_and_still_loses_a_race(session, tmp_path, monkeypatch):
     writer = Writer("delta", {"path": str(tmp_path / "out")})
     jobs = session.sparkContext._jsc.sc().dagScheduler().numTotalJobs

@@ -27,6 +27,8 @@ from tests.support.delivery.lake import arrow_sink, data_files, settings_of
 from tests.support.script_driver import ScriptPipeline, placed_as_in_0_4
 from tests.support.sinks import delivery
 
+pytestmark = pytest.mark.prerelease
+
 KINDS = ["parquet", pytest.param("delta", marks=pytest.mark.full)]
 
 

@@ -103,7 +103,7 @@ def test_a_vanished_checkpoint_stops_the_query_until_a_rewind_rebuilds_it(job_of
     assert [] == warnings(job)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("is_of_0_7_0", [False, True])
 def test_a_changed_checkpoint_url_fails_the_start_until_the_checkpoint_is_copied(job_of, tmp_path, is_of_0_7_0):
     calls = Calls()

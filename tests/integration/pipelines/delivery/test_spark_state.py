@@ -261,7 +261,7 @@ def test_a_stop_waits_only_while_its_point_advances(job_of, monkeypatch):
         is_over.set()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_busy_query_stops_without_an_unfinished_batch(job_of):
     written = Written()
     # Longer than the driver waits for the query's end at a time.
@@ -299,7 +299,7 @@ def test_one_watermark_over_two_tables_is_a_cause_of_differences(job_of, tmp_pat
     assert () == replay_causes(window(marked(one.union(one))), "append")
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_function_gets_its_checkpoint_back_only_if_no_batch_can_have_followed_the_point(job_of, kill_at):
     written = Written()
     job = job_of(deduplication, sink=written.function())

@@ -38,7 +38,7 @@ def shown(job):
     return {label: entry.value for label, entry in event.metadata.items()}
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_declared_table_is_in_the_lineage_and_shows_the_commits_of_a_merge_and_of_a_rewind(lake):
     lake.create("silver", "k LONG, n LONG")
     job = lake.deploy(
@@ -72,7 +72,7 @@ def test_a_declared_table_is_in_the_lineage_and_shows_the_commits_of_a_merge_and
     assert {silver, dg.AssetKey([gold.name, "job"])} == deps[dg.AssetKey([gold.name, "copy"])]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_sink_is_summarized_when_its_query_ends(lake):
     job = lake.deploy(
         "raw",
@@ -87,7 +87,7 @@ def test_a_sink_is_summarized_when_its_query_ends(lake):
     assert (0, None, True) == (files.commit, files.rows, files.at_ms >= table.at_ms)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_the_commit_of_a_backfill_is_stored_while_its_query_runs(lake):
     job = lake.deploy("raw", rows=lambda job: job.to(with_times(job), "rows"))
     job.watch_tables()

@@ -105,6 +105,7 @@ class TestJdbc(TableContract):
         return Subject(session, spec, rows, {"rewind": "only from Delta and from file sinks"}, has_sink=False)
 
 
+@pytest.mark.prerelease
 def test_a_query_on_spark_restarts_into_a_catalog_managed_table(session, managed, tmp_path):
     sink = SparkSink(session, "delta", "", tmp_path, options={}, table=managed)
     sink.write([1])
@@ -126,6 +127,7 @@ def in_new_thread(call):
         return thread.submit(call).result()
 
 
+@pytest.mark.prerelease
 def test_a_name_is_marked_and_restored_in_the_default_catalog(session, unique, tmp_path):
     by_path = EngineSink(session, "delta", tmp_path / "orders")
     by_path.write([1])
@@ -156,6 +158,7 @@ def move_to_new_catalog(session, table, name):
         session._jsparkSession.sessionState().catalogManager().catalog(name).setDelegateCatalog(tables)
 
 
+@pytest.mark.prerelease
 def test_the_engine_writes_a_named_table_from_the_drivers_thread(session, managed):
     sink = EngineSink(session, "delta", "", options={}, table=managed)
     in_new_thread(lambda: sink.write([1], [2]))

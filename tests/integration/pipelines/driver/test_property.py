@@ -31,7 +31,7 @@ def test_the_test_runner_agrees_with_the_model(kind, seed):
     assert _tested(file) == _expected(file), file.sql("p")
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.full)], ids=["backlog", "live"])
 @pytest.mark.parametrize("seed", SEEDS)
@@ -47,7 +47,7 @@ def test_results_that_were_held_back_are_not_late(tmp_path, kafka, unique, point
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, seed, is_live=is_live, kind=DelayedFile)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_the_latest_value_does_not_depend_on_which_task_committed_first(tmp_path, kafka, unique, points):
     _check(settings_for(tmp_path / "home", kafka), kafka, unique, points, 0, is_live=False, kind=LatestFile)
 

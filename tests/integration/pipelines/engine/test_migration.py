@@ -16,6 +16,7 @@ def totals(columns, rest=""):
     return f"{STREAM} CREATE TABLE t AS SELECT k, {columns} FROM s {rest} GROUP BY k;"
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "call",
     [

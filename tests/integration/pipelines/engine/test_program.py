@@ -94,6 +94,7 @@ def served(kafka, unique, tmp_path_factory):
     found.server.close_tasks()
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("way", ["driver", "arrow job", "spark segments"])
 def test_state_and_results_commit_together(served, spark, way):
     runner = ProgramRunner(word_stage([served.source], served.output), word_count(spark=way == "spark segments"))

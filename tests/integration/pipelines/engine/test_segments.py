@@ -34,6 +34,7 @@ def tuples(table):
     return [tuple(row.values()) for row in table.to_pylist()]
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("passed", "expected"),
     [

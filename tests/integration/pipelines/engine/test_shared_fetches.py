@@ -95,7 +95,7 @@ def test_fetch_sizes_follow_the_link_unless_the_user_sets_them(monkeypatch, roun
     assert client.items() <= found.items()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("partitions", [4, 400])
 def test_the_requests_of_a_batch_do_not_grow_with_the_partitions(settings, kafka, unique, partitions):
     direct = KafkaConfig(kafka)

@@ -99,6 +99,7 @@ def test_a_slow_link_shrinks_the_batch(link, make_world):
     assert 0 == query.throttled_s
 
 
+@pytest.mark.prerelease
 def test_a_partly_committed_batch_finishes_with_a_longer_timeout(link, make_world):
     world = make_world(link.address, transaction_timeout_s=5)
     # One task gets all long words, and the other commits at once.

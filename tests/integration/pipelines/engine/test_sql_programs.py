@@ -30,6 +30,8 @@ from tests.integration.pipelines.engine.test_program import Served, served  # no
 from tests.support.sql_run import SqlRun, query_of, record
 from tests.support.upgrade.make_golden import GOLDEN
 
+pytestmark = pytest.mark.prerelease
+
 STREAM = """CREATE STREAM s (id BIGINT KEY, k STRING, i INT, b BIGINT, t STRING, m DECIMAL(38, 0), xs ARRAY<BIGINT>)
   WITH (kafka_topic='s', value_format='json');"""
 TABLE = STREAM.replace("STREAM", "TABLE").replace("KEY", "PRIMARY KEY")

@@ -3,6 +3,7 @@
 import time
 from contextlib import closing
 
+import pytest
 from typer.testing import CliRunner
 
 from ops.cli.main import app
@@ -12,6 +13,8 @@ from ops.observability.verdict import Health, verdicts
 from tests.support.pipeline import settings_for
 from tests.support.pooled_pipeline import Running
 from tests.support.server_pool import Pool
+
+pytestmark = pytest.mark.prerelease
 
 
 def test_a_standby_takes_over_without_a_restore_and_status_shows_that_none_is_left(

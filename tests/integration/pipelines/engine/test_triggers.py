@@ -43,6 +43,7 @@ def delivered(world, **fields):
     return lambda: [call[1:] for call in sink.calls]
 
 
+@pytest.mark.prerelease
 def test_a_killed_trigger_keeps_its_offsets_and_its_time_and_the_sink_gets_it_whole(world):
     batches, expected = delivered(world), []
     points = [("trigger.continued", 0), ("trigger.continued", 1), ("driver.planned", 2), ("chain.between-stages", 1)]
@@ -60,6 +61,7 @@ def test_a_killed_trigger_keeps_its_offsets_and_its_time_and_the_sink_gets_it_wh
     assert 3 == max(done.records for done in world.done)
 
 
+@pytest.mark.prerelease
 def test_the_first_trigger_runs_without_input_and_once_ignores_the_limit(world):
     batches = delivered(world, max_records=4)
     world.run()

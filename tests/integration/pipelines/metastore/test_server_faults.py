@@ -31,6 +31,8 @@ from tests.support.served import ANSWER_S, Server
 from tests.support.small_disk import SmallDisk
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.prerelease
+
 
 def sequence(server: Server) -> int:
     """How many commands a server shows."""
@@ -62,7 +64,6 @@ def test_a_deleted_database_is_rebuilt_from_the_log(serve: Serve, topic: str, tm
     assert equals_a_replay(server.settings, tmp_path / "replay")
 
 
-@pytest.mark.full
 def test_losing_both_database_and_log_does_not_look_like_an_empty_metastore(
     serve: Serve, opened: Open, topic: str, tmp_path: Path
 ) -> None:

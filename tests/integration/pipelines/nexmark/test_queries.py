@@ -14,6 +14,8 @@ from tests.support.nexmark.events import TAIL, TOPICS, generate
 from tests.support.nexmark.model import LABELS, MODELS, difference, expected
 from tests.support.nexmark.sql import result_rows, script
 
+pytestmark = pytest.mark.prerelease
+
 NEED_SPARK = ("q21", "q22")
 NOW_MS = 2 * 10**12
 

@@ -15,7 +15,7 @@ from pipelines.scripts.compiler.catalyst.fingerprint import query_fingerprint
 from tests.support.script_driver import ScriptPipeline
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_each_change_reaches_the_undelivered_row(settings, unique, script_spark, monkeypatch):
     seen = []
 
@@ -47,7 +47,7 @@ def test_each_change_reaches_the_undelivered_row(settings, unique, script_spark,
             assert (1, [f"{mask}56"]) == seen[-1]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_replacement_that_changes_nothing_repeats_no_append(settings, unique, script_spark, tmp_path):
     def run(*, fails):
         def save(frame, _batch_id):

@@ -44,7 +44,7 @@ def pipeline(request, settings, unique, script_spark, tmp_path):
         yield made
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", ["ids", pytest.param(None, marks=pytest.mark.full)])
 def test_a_new_location_starts_afresh_and_each_one_continues(pipeline, name):
     pipeline.send("a", "b")

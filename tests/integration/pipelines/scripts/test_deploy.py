@@ -98,7 +98,7 @@ def world(settings, unique, tmp_path):
     world.close()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_script_with_the_usual_habits_runs_unchanged(world):
     world.write("job.py", HABITS)
     world.write("helpers/words.py", "import os\ndef shout(word): return word.upper() + os.environ['SUFFIX']")

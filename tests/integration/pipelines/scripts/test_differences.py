@@ -16,6 +16,8 @@ from tests.support.differential.watermarks import script_of
 from tests.support.pyspark_jobs.oracle import JOBS, _restored
 from tests.support.script_driver import ScriptPipeline
 
+pytestmark = pytest.mark.prerelease
+
 
 @pytest.fixture
 def run(settings, unique, script_spark):
@@ -42,7 +44,6 @@ def test_a_watermark_on_a_window_drops_no_row(run):
     assert ([10, 11, 12, 1], "spark", None) == (days, shown["engine"], shown["difference"])
 
 
-@pytest.mark.full
 def test_a_query_of_an_earlier_release_keeps_its_state_and_shows_the_difference(run):
     with (
         patch.object(catalyst, "known_differences", return_value=[]),

@@ -22,7 +22,7 @@ writer.queryName("totals").outputMode("update").start().awaitTermination()
 """
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_dry_run_of_a_new_script_reports_what_its_deploy_then_does(site, kafka, tmp_path, monkeypatch):
     inspect, inspections = deploy._inspect, []
 

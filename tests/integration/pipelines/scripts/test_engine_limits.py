@@ -15,6 +15,8 @@ from tests.support.pyspark_jobs.oracle import compiled
 from tests.support.topic_settings import configure
 from tests.support.word_queries import world
 
+pytestmark = pytest.mark.prerelease
+
 __all__ = ["world"]
 MAX_BYTES = "max.message.bytes"
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.scripts import ScriptWorld
 
+pytestmark = pytest.mark.prerelease
+
 JOB = """
 import os
 from pyspark.sql import SparkSession

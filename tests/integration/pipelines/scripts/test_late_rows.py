@@ -18,6 +18,8 @@ from pipelines.testing.memory import MemoryQuery
 from tests.support.chains import ChainWorld
 from tests.support.pyspark_jobs.oracle import START_MS, compiled, kafka_orders, order
 
+pytestmark = pytest.mark.prerelease
+
 MINUTE = 60_000
 # With the first batch the watermark reaches 09:50, and it drops rows from the third on.
 BATCHES = [

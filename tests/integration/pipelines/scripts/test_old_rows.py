@@ -35,6 +35,8 @@ from tests.support.chains import ChainWorld, Killed, services_of, two_stages
 from tests.support.compacted import allow_deletion
 from tests.support.programs import WORDS, words
 
+pytestmark = pytest.mark.prerelease
+
 
 class LatestCounts:
     """A sink that keeps, for each batch id, the last count of each word."""
@@ -119,7 +121,6 @@ def world(settings, unique, monkeypatch):
         yield made
 
 
-@pytest.mark.full
 def test_a_split_trigger_keeps_its_id_records_and_time_through_a_kill_at_every_step(world, monkeypatch):
     # Compaction may have removed the older records of the batch log.
     monkeypatch.setattr(BatchesLog, "done_record", lambda *_: None)
@@ -152,7 +153,6 @@ def test_with_a_kafka_sink_only_the_open_batch_is_computed_again(world):
     assert sorted([*written, "a=3"]) == [each for each in world.results() if each != "a=2"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("lost", ["source", pytest.param("changelog", marks=pytest.mark.full)])
 def test_a_replacement_is_rejected_if_that_is_impossible_and_keeping_the_rows_loses_none(world, lost):
     world.fail_second_trigger("a b")
@@ -204,7 +204,6 @@ def test_only_a_replacement_that_changes_something_discards_them(world, monkeypa
     assert not are_kept()
 
 
-@pytest.mark.full
 def test_rows_of_other_variables_that_cannot_be_computed_again_can_be_kept(world, monkeypatch):
     def start():
         row, body = world.definition()

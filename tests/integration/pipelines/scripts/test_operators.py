@@ -132,6 +132,7 @@ def test_a_trigger_evicts_in_several_batches_under_the_same_watermarks():
     assert batches >= 5
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", ["append", "update", "complete", "deduplicate", "within"])
 @pytest.mark.parametrize(("most", "parts"), [(1, 1), (10_000, 4), (2, 3)])
 def test_neither_the_limit_on_evictions_nor_a_split_changes_the_rows_of_a_trigger(kind, most, parts):
@@ -153,6 +154,7 @@ def test_neither_the_limit_on_evictions_nor_a_split_changes_the_rows_of_a_trigge
     assert found[0][2] <= 2 or kind == "complete"
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", ["append", "update", "deduplicate"])
 @pytest.mark.parametrize("order", [None, 0, 1], ids=["untimed", "by another column", "timed"])
 @pytest.mark.parametrize(("most", "parts"), [(10_000, 1), (2, 3)])

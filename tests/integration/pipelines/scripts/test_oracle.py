@@ -42,7 +42,7 @@ sold.join(returned, on, "{}").select("o.id", "r.id").writeStream.foreachBatch(sa
 """
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("kind", "condition"), [("full", "o.shop = r.shop"), ("inner", "nullif(o.shop, '') = nullif(r.shop, '')")]
 )

@@ -126,6 +126,7 @@ KINDS = {
 }
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", [each if each == "udf" else pytest.param(each, marks=full) for each in KINDS])
 def test_only_a_bad_record_becomes_a_dead_letter(world, kind, one_try):
     world.start(KINDS[kind](world.words.select("word"), world.service))
@@ -163,7 +164,7 @@ def declaring(fetch, ready):
     return lookup
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", [each if each == "udf" else pytest.param(each, marks=full) for each in KINDS])
 def test_the_code_decides_what_is_a_bad_record(world, countries, one_try, tmp_path, kind):
     world.services = replace(world.services, settings=world.settings.model_copy(update={"similar_failures_max": 1}))
@@ -214,7 +215,7 @@ def test_a_service_that_fails_half_of_its_calls_costs_no_row(world, kind, mode):
     assert (" ".join(words).upper(), "") == world.outcome()
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", [pytest.param("udf", marks=full), "later processor"])
 def test_a_driver_waits_with_a_bad_first_record_until_a_good_one_arrives(world, kind):
     world.start(KINDS[kind](world.words.select("word"), world.service))

@@ -45,7 +45,7 @@ def without_pip_package():
     assert find_spec("delta") is None
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_package_that_the_script_names_is_importable_once_the_session_exists(world):
     world.write("job.py", SESSION.format(options=PACKAGE) + IMPORT + WORDS + IN_A_WORKER)
     deployed = world.deploy("--json")

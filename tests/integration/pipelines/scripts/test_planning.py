@@ -123,6 +123,7 @@ def test_a_spark_checkpoint_gives_the_start_unless_it_has_state(world, tmp_path)
     assert (start(start_from="checkpoint"), start(start_from="earliest")) == ({"0": 3, "1": 2}, {})
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("start_from", ["checkpoint", "state"])
 def test_an_empty_location_is_rejected_if_the_start_needs_it_and_otherwise_shown(world, tmp_path, start_from):
     def writers():
@@ -223,6 +224,7 @@ def test_all_queries_of_a_deploy_get_the_same_latest_offsets(world):
     assert engine_starts(planned[1].stages) == {world.name: (3, 2)}
 
 
+@pytest.mark.prerelease
 def test_a_query_on_spark_reads_what_arrived_since_latest_was_resolved(world, script_spark, unique):
     name, servers = world.name, {"kafka.bootstrap.servers": world.settings.bootstrap_servers}
     sources = {
@@ -302,6 +304,7 @@ def test_kafka_options_that_need_the_java_client_get_it(world):
         world.write_to(world.read(**{"kafka.isolation.level": "read_uncommitted"})).queryName("tuned").start()
 
 
+@pytest.mark.prerelease
 def test_a_replacement_may_keep_or_remove_a_difference_from_spark_but_not_add_one(world):
     def plan(condition, *deployed, code="new code"):
         planned = world.run(deployed, replaces=True, code=code)

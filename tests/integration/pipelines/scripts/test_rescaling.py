@@ -38,7 +38,7 @@ def outputs(query, memory, batches, counts=None):
     return found
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", [n if n in IN_CI else pytest.param(n, marks=pytest.mark.full) for n in NAMES])
 def test_a_rescale_changes_no_result(script_spark, name):
     with _restored(script_spark):

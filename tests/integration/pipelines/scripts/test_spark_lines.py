@@ -58,7 +58,7 @@ def deploy(world, line, code=0):
     return world.command("deploy", "-p", world.name, *line.split(), code=code, cwd=world.folder, **world.variables)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 def test_a_line_for_spark_3_on_kubernetes_deploys_with_what_to_decide(world):
     world.write("job.py", ROWS + COUNTS + "query.awaitTermination(60)\nrows.writeStream.queryName('later').start()")
     script = f"local://{world.folder}/job.py"

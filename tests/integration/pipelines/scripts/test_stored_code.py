@@ -154,6 +154,7 @@ def test_maven_gets_the_urls_of_repositories_and_a_backup_does_not(settings, reg
     assert [tuple(each["repositories"]) for each in asked] == [packages.repositories] * 2
 
 
+@pytest.mark.prerelease
 def test_a_restore_brings_back_a_dropped_script_and_names_one_without_its_key(settings, unique, tmp_path):
     world = ScriptWorld(settings, unique, tmp_path / "project")
     with closing(world.registry) as registry:

@@ -16,6 +16,8 @@ from tests.support.script_session import start_script_session
 from tests.support.sinks import DELTA_OPTIONS, delta_jars
 from tests.support.warm_scripts import WarmScripts
 
+pytestmark = pytest.mark.prerelease
+
 SHUFFLE = "spark.sql.shuffle.partitions"
 OFFSET_LOG = "spark.sql.streaming.offsetLog.formatVersion"
 # Of the defaults, these only make 200 stores slow to write.
@@ -111,7 +113,6 @@ def test_a_number_that_the_script_sets_after_its_session_began_stays(session, pi
     assert 3 == query.partitions
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_checkpoint_of_200_partitions_keeps_them_and_its_state(session, pipeline, query, version):
     with configured(session, CHEAP_FILES):
@@ -123,7 +124,6 @@ def test_a_checkpoint_of_200_partitions_keeps_them_and_its_state(session, pipeli
     assert (f"v{version}", 200, list(range(400))) == (query.offset_log, query.partitions, sorted(query.ids))
 
 
-@pytest.mark.full
 def test_a_new_checkpoint_that_would_not_store_the_number_is_not_sized(session, pipeline, query):
     with configured(session, {**CHEAP_FILES, OFFSET_LOG: "2"}):
         for count in (300, 400):

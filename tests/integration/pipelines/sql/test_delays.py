@@ -46,6 +46,7 @@ def in_rounds(sql, records, size, editions=NONE_DEPLOYED):
     return written, late
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("seed", range(9))
 def test_rounds_of_any_size_give_the_results_of_the_model(seed):
     file = DelayedFile(seed, 600)

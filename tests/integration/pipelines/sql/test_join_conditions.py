@@ -10,6 +10,8 @@ from pipelines.sql import parse_pipeline
 from tests.support.flow_world import END, WITHIN, World
 from tests.support.flows import SOURCES, FlowRun, message
 
+pytestmark = pytest.mark.prerelease
+
 KEEPS = {"INNER": (False, False), "LEFT": (True, False), "RIGHT": (False, True), "FULL": (True, True)}
 # The same condition in Arrow and in Spark.
 ODD = ["(v + w) % 2 = 1", "REVERSE(CAST((v + w) % 2 AS STRING)) = '1'"]

@@ -133,6 +133,7 @@ print(json.dumps(codes))
 """
 
 
+@pytest.mark.prerelease
 def test_what_grows_too_far_is_rejected_within_a_gibibyte():
     texts = json.dumps({name: text for name, (_, text) in REJECTED.items()})
     done = subprocess.run([sys.executable, "-c", PLANNER], input=texts, capture_output=True, text=True, timeout=600)

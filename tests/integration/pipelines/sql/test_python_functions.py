@@ -30,6 +30,8 @@ from tests.support.http_service import countries  # noqa: F401
 from tests.support.service import ALTERNATING, DOWN, EXPIRED, RANDOM, UP, Service
 from tests.support.waiting import await_
 
+pytestmark = pytest.mark.prerelease
+
 MODULE = """
 import functools, http.client, json
 from pathlib import Path

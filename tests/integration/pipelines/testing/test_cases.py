@@ -22,6 +22,7 @@ def test_case(folder: Path) -> None:
     assert outcome.error is None, outcome.error
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("folder", STATEFUL, ids=lambda folder: folder.name)
 def test_an_aggregation_gives_the_same_results_with_one_record_per_batch(folder: Path) -> None:
     outcome = run_case(lambda: read_folder(folder), folder.name, session, strict=True, batch_records=1)

@@ -14,6 +14,8 @@ from statestore.kafka.reader import Reader
 from statestore.runtime.timeouts import call_with_timeout
 from tests.support.mock_kafka import LIST_OFFSETS, LZ4, PRODUCE, MockKafka, record_batch
 
+pytestmark = pytest.mark.prerelease
+
 # Ends a call that would wait for the whole request timeout of `producer`.
 HANG_S = 20
 

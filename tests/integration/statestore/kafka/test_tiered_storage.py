@@ -45,7 +45,7 @@ def test_the_configured_wait_applies(broker, unique, read):
     assert {300} == set(broker.waits_ms)
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @both_readers
 def test_stalled_reads_wait_longer_until_they_reach_the_end_of_the_log(broker, unique, read):
     config = KafkaConfig(broker.address, request_timeout_s=6)

@@ -111,6 +111,7 @@ def test_a_refresh_updates_the_modification_time_and_keeps_the_body(objects: Obj
     assert (b"body", 4) == (objects.get("a"), after.bytes)
 
 
+@pytest.mark.prerelease
 def test_large_files_are_transferred_in_concurrent_parts(objects: ObjectStore, tmp_path: Path) -> None:
     bodies = {"files/large": os.urandom(LARGE), "files/small": b"x", "files/empty": b""}
     for key, body in bodies.items():
@@ -131,6 +132,7 @@ def test_one_failed_transfer_fails_all(objects: ObjectStore, tmp_path: Path) -> 
         objects.download_all([(tmp_path / "a", "a", 1), (tmp_path / "b", "b", 1)], lambda _path, _key: None)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("size", [1_000, LARGE], ids=["small", "large"])
 def test_a_full_disk_is_reported(objects: ObjectStore, disk: SmallDisk, size: int) -> None:
     objects.put("a", os.urandom(size))
@@ -138,6 +140,7 @@ def test_a_full_disk_is_reported(objects: ObjectStore, disk: SmallDisk, size: in
         objects.download("a", disk.path / "a", size)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("key", ["", "/a", "a/", "../a", "a/../b", ".tmp/a", "a//b", "a b", "ä"])
 def test_a_key_cannot_escape_the_root(objects: ObjectStore, key: str) -> None:
     with pytest.raises(InvalidInput):

@@ -17,6 +17,8 @@ from statestore.kafka.admin import Admin
 from tests import ROOT
 from tests.support.feed import read_topic
 
+pytestmark = pytest.mark.prerelease
+
 MINUTE_MS = 60_000
 
 

@@ -99,6 +99,7 @@ def require_sound(world: TaskWorld, tmp_path: Path, *, committed: int) -> None:
     assert {"0", "0.owner"} <= left
 
 
+@pytest.mark.prerelease
 @at_each(SNAPSHOT_POINTS, quick=("snapshot.pinned", "snapshot.in-upload", "snapshot.manifest-put"))
 def test_killed_while_taking_a_snapshot(world: TaskWorld, point: str, tmp_path: Path) -> None:
     steps = [OPEN, commit(0), SNAPSHOT, commit(1), SNAPSHOT]

@@ -371,6 +371,7 @@ def test_any_order_of_steps_over_a_failing_s3_server_at_length(name: str, reques
     run(over(request.getfixturevalue(name)), max_examples=60, stateful_step_count=30)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("bug", ["whatever is listed is deleted", "half uploaded counts"])
 def test_the_machine_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Shows that the state machine can fail, so that its passing means something."""

@@ -24,6 +24,8 @@ from tests.integration.statestore.snapshots.test_windowed_task import MINUTE, RE
 from tests.support.killed import run_child
 from tests.support.task import ROCKS, TaskWorld
 
+pytestmark = pytest.mark.prerelease
+
 Model = dict[bytes, bytes]
 # The start of a minute of today. Old records would each get their own log segment, and be compacted.
 BEGIN = int(time.time()) // 60 * MINUTE - 120 * MINUTE

@@ -96,6 +96,7 @@ def test_windows_expire_by_stream_time_and_stay_expired_after_any_recovery(windo
     assert (1, 0) == (found.keys, found.mismatch_count)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("lost", ["nothing", "memory", "folder", "attempt"])
 def test_expiry_per_batch_is_limited_so_that_the_transaction_ends_in_time(
     windowed: TaskWorld, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lost: str

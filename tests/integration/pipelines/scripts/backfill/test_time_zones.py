@@ -147,7 +147,7 @@ PAIRS = [
 ]
 
 
-@pytest.mark.full
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("name", "zone"), [pytest.param(*pair, marks=() if pair in QUICK else pytest.mark.full) for pair in PAIRS]
 )

@@ -15,6 +15,8 @@ from tests.integration.pipelines.scripts.lowering.test_paths import assert_same,
 from tests.support.lowering import settings
 from tests.support.pyspark_jobs.oracle import START_MS, compiled, why_on_spark
 
+pytestmark = pytest.mark.prerelease
+
 FLOATS = ["NaN", "-0.0", "0.0", "Infinity", "-Infinity", "1.5", "1e-45"]
 TIMES = ["1970-01-01 00:00:00", "1969-12-31 23:59:59.999999", "2026-03-29 01:02:03.456789", "1500-01-01 00:00:00"]
 EDGES = {

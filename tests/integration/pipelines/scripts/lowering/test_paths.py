@@ -16,6 +16,8 @@ from tests.support.lowering import settings
 from tests.support.pyspark_jobs.oracle import START_MS, compiled, kafka_orders, results
 from tests.support.pyspark_jobs.served import ServedQuery
 
+pytestmark = pytest.mark.prerelease
+
 ZONES = ["UTC", "Europe/Oslo", "America/Sao_Paulo", "+05:45"]
 # Doubles are eighths, so the order of addition does not matter.
 VALUES = {
@@ -183,7 +185,6 @@ def test_an_unsupported_step_stays_in_spark_and_the_rest_does_not(script_spark, 
     assert evaluation in found
 
 
-@pytest.mark.full
 def test_a_spark_job_hands_odd_records_to_spark_in_order_and_survives_a_retry(
     script_spark, kafka, unique, tmp_path_factory
 ):

@@ -32,6 +32,8 @@ from tests.support.pyspark_jobs.oracle import (
     started,
 )
 
+pytestmark = pytest.mark.prerelease
+
 full = pytest.mark.full
 NAMES = [
     *("collections", "global_totals", "statistics", "top_shops", "two_watermarks", "window_over_window"),

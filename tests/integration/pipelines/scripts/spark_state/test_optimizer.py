@@ -19,6 +19,8 @@ from tests.support.pyspark_jobs.oracle import (
     why_on_spark,
 )
 
+pytestmark = pytest.mark.prerelease
+
 full = pytest.mark.full
 HEAD = """
 from pyspark.sql import functions as F

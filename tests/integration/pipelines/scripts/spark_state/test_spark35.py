@@ -7,6 +7,8 @@ from tests.support.pyspark_jobs.imports import assert_continues_from, imported
 from tests.support.pyspark_jobs.oracle import JOBS
 from tests.support.spark35.checkpoints import ARCHIVE, CASES, script_of, unpacked
 
+pytestmark = pytest.mark.prerelease
+
 IN_CI = {"sessions_append-rocksdb", "join_left_outer-rocksdb", "group_state-hdfs"}
 
 
