@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,8 +19,10 @@ from tests.support.task import ROCKS, TaskWorld
 from tests.support.waiting import await_
 
 # The limit on requests by all of a task's clients once the server is connected. Each costs the broker half a
-# millisecond, and they make up all of a recovery that has nothing to replay.
-REQUESTS_MAX = 36
+# millisecond, and they make up all of a recovery that has nothing to replay. Each new connection sends one ApiVersion.
+REQUESTS_MAX = Counter(ApiVersion=6, DescribeConfigs=1, InitProducerId=1, ListOffsets=6)
+# The client repeats these on its own timers, so their number depends on the machine's speed.
+REPEATED = ("Fetch", "FindCoordinator", "Metadata")
 
 
 @pytest.fixture
@@ -107,7 +110,9 @@ def test_opening_a_task_makes_few_requests(
     task.open()
     sent = re.findall(r"Sent (\w+)Request", capfd.readouterr().err)
     task.close()
-    assert 10 < len(sent) <= REQUESTS_MAX, sent
+    counts = Counter(request for request in sent if request not in REPEATED)
+    assert REQUESTS_MAX.keys() == counts.keys()
+    assert counts <= REQUESTS_MAX
 
 
 def test_a_slow_caller_does_not_trigger_the_request_timeout(config: KafkaConfig, topic: str) -> None:
