@@ -4,7 +4,7 @@
 FROM python:3.11-slim-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN python -m venv /tmp/uv && /tmp/uv/bin/pip install --no-cache-dir uv==0.13.9
+RUN python -m venv /tmp/uv && /tmp/uv/bin/pip install --no-cache-dir uv==0.14.1
 RUN python -m venv /opt/rollforward \
     && /tmp/uv/bin/uv pip install --python /opt/rollforward/bin/python --no-cache --compile-bytecode \
         --constraint requirements.lock ".[cloud,kubernetes,traces]"

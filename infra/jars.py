@@ -38,11 +38,10 @@ Progress = Callable[[str, str], None]
 LOCK_FILE = Path(__file__).with_name("jars.lock.json")
 
 
-def _connector(spark: str, *overrides: Coordinate) -> Request:
+def _connector(spark: str) -> Request:
     return Request(
         roots=tuple(Coordinate("org.apache.spark", f"spark-{name}_2.13", spark) for name in ("sql-kafka-0-10", "avro")),
         exact=False,
-        overrides=overrides,
         # PySpark ships these. With a second version on the driver's class path, either one might be loaded.
         exclude_orgs=(
             *("org.scala-lang", "org.scala-lang.modules", "org.slf4j", "org.apache.hadoop", "org.lz4", "at.yawk.lz4"),
@@ -84,9 +83,8 @@ DEFINITIONS = {
         ),
         exact=False,
     ),
-    # Reading and writing work with that older token provider.
-    "connector": _connector("4.2.0", Coordinate.parse("org.apache.spark:spark-token-provider-kafka-0-10_2.13:4.0.0")),
-    **{f"connector-{spark}": _connector(spark) for spark in ("4.1.4", "4.3.0")},
+    "connector": _connector("4.2.1"),
+    **{f"connector-{spark}": _connector(spark) for spark in ("4.1.4", "4.2.0", "4.3.0")},
     # Only the 20 jars that S3Proxy loads to serve a directory, of the 152 that its POMs list. It does not start with
     # the jackson-annotations version that they name, so that one is newer.
     "s3proxy": Request(

@@ -40,10 +40,10 @@ def test_connector_brings_nothing_that_pyspark_ships() -> None:
 @pytest.mark.parametrize(
     ("spark", "connector"),
     [
-        *((version, version) for version in ("4.1.4", "4.2.0", "4.3.0")),
+        *((version, version) for version in ("4.1.4", "4.2.0", "4.2.1", "4.3.0")),
         ("4.0.5", "4.1.4"),
         ("4.1.10", "4.1.4"),
-        ("4.2.1", "4.2.0"),
+        ("4.2.2", "4.2.1"),
         ("4.4.0.dev1", "4.3.0"),
     ],
 )
