@@ -210,6 +210,6 @@ def answers(port: int) -> bool:
             connection.sendall(struct.pack(">i", len(request)) + request)
             with connection.makefile("rb") as stream:
                 _, answered, error = struct.unpack(">iih", stream.read(10))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     return bool(answered == correlation and error == 0)

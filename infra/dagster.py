@@ -154,7 +154,7 @@ class Dagster:
         try:
             with urllib.request.urlopen(f"{self.url}/server_info", timeout=PROBE_TIMEOUT_S) as response:
                 return bool(response.status == 200)
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return False
 
     def load_error(self) -> str | None:
@@ -204,7 +204,7 @@ class Dagster:
         """Whether the storage was completely set up for the installed Dagster version and the current dagster.yaml."""
         try:
             return (self.home / STORAGE_MARKER).read_text(encoding="utf-8").strip() == self._storage_version()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def _storage_version(self) -> str:
@@ -222,7 +222,7 @@ class Dagster:
         """Raise `StartFailed` if the definitions do not load. The webserver would run without them and look healthy."""
         try:
             reason = self.load_error()
-        except (OSError, HTTPException, ValueError, KeyError, TypeError):
+        except OSError, HTTPException, ValueError, KeyError, TypeError:
             return
         if reason is not None:
             raise StartFailed(

@@ -51,7 +51,7 @@ def read_json(path: Path) -> dict[str, Any] | None:
     """The object in a JSON file, or None if the file is missing, truncated or not an object."""
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return content if isinstance(content, dict) else None
 
@@ -95,7 +95,7 @@ class FileLock:
             # A lock on a file that was deleted meanwhile excludes nobody, because the next process locks a new file.
             if os.fstat(fd).st_ino != os.stat(self._path).st_ino:
                 raise BlockingIOError
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             os.close(fd)
             return None
         os.ftruncate(fd, 0)

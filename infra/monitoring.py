@@ -211,7 +211,7 @@ def _ready(port: int | None) -> bool:
     try:
         connection.request("GET", "/-/ready")
         return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()

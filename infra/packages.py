@@ -62,7 +62,7 @@ def resolve(
 def _listed(listing: Path) -> list[Path] | None:
     try:
         found = [Path(jar) for jar in json.loads(listing.read_text(encoding="utf-8"))["jars"]]
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
     return found if all(jar.is_file() for jar in found) else None
 

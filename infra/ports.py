@@ -66,7 +66,7 @@ def owner(port: int) -> Owner | None:
     """The process that listens on the port, or None if there is none or it cannot be determined."""
     try:
         connections = psutil.net_connections(kind="tcp")
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None
     for connection in connections:
         if connection.status == psutil.CONN_LISTEN and connection.laddr.port == port and connection.pid:

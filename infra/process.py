@@ -146,7 +146,7 @@ def read_record(path: Path) -> ProcessRecord | None:
             float(content.get("since_boot_s", 0.0)),
             str(path),
         )
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
 
 
@@ -255,7 +255,7 @@ def _boot() -> str:
     """The machine's boot id. Empty on systems that have none, where creation times do not shift with the clock."""
     try:
         return BOOT_ID.read_text().strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 
@@ -308,7 +308,7 @@ def _mark(process: psutil.Process) -> str | None:
     try:
         mark: str | None = process.environ().get(MARK)
         return mark
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None
 
 

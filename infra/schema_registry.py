@@ -107,7 +107,7 @@ def _answers(port: int) -> bool:
     try:
         connection.request("GET", f"{API}/subjects")
         return connection.getresponse().status == http.client.OK
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()

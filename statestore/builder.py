@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import structlog
 
@@ -21,13 +21,11 @@ from statestore.log import changelog_topic
 from statestore.supplier import StoreSupplier
 from statestore.typed.base import TypedStore
 
-T = TypeVar("T", bound=TypedStore[Any, Any, Any])
-
 _log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class StoreBuilder(Generic[T]):
+class StoreBuilder[T: TypedStore[Any, Any, Any]]:
     """Builds a typed store. Create one with a `..._store_builder` function in `statestore.stores`.
 
     By default the store has a changelog and no cache. Each `with_` method returns a new builder.
@@ -92,7 +90,7 @@ class StoreBuilder(Generic[T]):
 _WITH_TIMES: dict[type[Kind], type[Kind]] = {KeyValue: TimestampedKeyValue, WindowStore: TimestampedWindowStore}
 
 
-class TimestampedBuilder(StoreBuilder[T]):
+class TimestampedBuilder[T: TypedStore[Any, Any, Any]](StoreBuilder[T]):
     """A builder of stores that keep a timestamp with each value.
 
     Given the supplier of a plain in-memory store, it builds the timestamped variant instead, since such a store has no

@@ -416,7 +416,7 @@ def reach(name: str) -> None:
                 file.truncate()
                 return
             point.unlink()
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return
     die(signal.Signals[name_of_signal])
 

@@ -17,16 +17,10 @@ from itertools import chain, islice, starmap
 from operator import length_hint
 from threading import Lock
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import Any, Self, cast
 from weakref import ref
 
 from statestore.errors import InvalidStateStore
-
-K = TypeVar("K")
-V = TypeVar("V")
-K2 = TypeVar("K2")
-V2 = TypeVar("V2")
-T = TypeVar("T")
 
 # The size of a read's first piece, and the factor by which later ones grow.
 _FIRST = 16
@@ -44,7 +38,7 @@ def piece_sizes(largest: int) -> Iterator[int]:
         size = min(_GROWTH * size, largest)
 
 
-class Flat(chain[T]):
+class Flat[T](chain[T]):
     """A flat iterator over lists of entries, which also exposes those lists so that they need not be rebuilt."""
 
     pieces: Iterator[list[T]]
@@ -60,7 +54,7 @@ class Flat(chain[T]):
         return flat
 
 
-def in_pieces(entries: Iterable[T]) -> Iterator[list[T]]:
+def in_pieces[T](entries: Iterable[T]) -> Iterator[list[T]]:
     """Split the entries into lists of growing size, or reuse the lists behind a `Flat` iterator.
 
     `entries` must not be partly consumed.
@@ -68,7 +62,7 @@ def in_pieces(entries: Iterable[T]) -> Iterator[list[T]]:
     return entries.pieces if isinstance(entries, Flat) else _cut_up(entries)
 
 
-def _cut_up(entries: Iterable[T]) -> Iterator[list[T]]:
+def _cut_up[T](entries: Iterable[T]) -> Iterator[list[T]]:
     rest = iter(entries)
     for size in piece_sizes(_MOST):
         piece = list(islice(rest, size))
@@ -77,7 +71,7 @@ def _cut_up(entries: Iterable[T]) -> Iterator[list[T]]:
         yield piece
 
 
-class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
+class StoreIterator[K, V](Iterator[tuple[K, V]]):
     """An iterator of (key, value) pairs that reads of a store return. It is also a context manager.
 
     After its store is closed it raises `InvalidStateStore`; iterators of window and session stores end instead.
@@ -111,7 +105,7 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
             raise LookupError("iterator is at its end")
         return entry[0]
 
-    def map(self, change: Callable[[K, V], tuple[K2, V2]]) -> StoreIterator[K2, V2]:
+    def map[K2, V2](self, change: Callable[[K, V], tuple[K2, V2]]) -> StoreIterator[K2, V2]:
         """An iterator that applies `change` to each entry. Closing either iterator closes both."""
         return _Mapped(self, change)
 
@@ -160,7 +154,7 @@ class StoreIterator(Iterator[tuple[K, V]], Generic[K, V]):
         return None
 
 
-class _Mapped(StoreIterator[K2, V2], Generic[K, V, K2, V2]):
+class _Mapped[K, V, K2, V2](StoreIterator[K2, V2]):
     """Maps another iterator's entries without buffering, so that closing the store takes effect at once."""
 
     def __init__(self, inner: StoreIterator[K, V], change: Callable[[K, V], tuple[K2, V2]]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from statestore.builder import StoreBuilder
 from statestore.config import StoreDefaults
@@ -15,13 +15,9 @@ from statestore.typed.base import TypedStore
 from statestore.typed.serdes import Serde
 from statestore.windows import Windows
 
-K = TypeVar("K")
-V = TypeVar("V")
-T = TypeVar("T", bound=TypedStore[Any, Any, Any])
-
 
 @dataclass(frozen=True)
-class Materialized(Generic[K, V]):
+class Materialized[K, V]:
     """All settings of a store in one value, as in the Kafka Streams DSL. Each `with_` method returns a copy."""
 
     store_name: str | None = None
@@ -95,7 +91,7 @@ class Materialized(Generic[K, V]):
             supplier = StoreSupplier(self.store_name, kind, {**options, **kept})
         return None if supplier is None else supplier.with_transactionality(self.transactionality)
 
-    def store_builder(
+    def store_builder[T: TypedStore[Any, Any, Any]](
         self,
         make: Callable[[StoreSupplier[Any], Serde[K], Serde[V]], StoreBuilder[T]],
         kind: type[Kind] | None = None,

@@ -13,9 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import TypeVar
 
-T = TypeVar("T")
 WINDOW_S = 30.0
 
 
@@ -119,7 +117,7 @@ def _sensor(sensors: dict[tuple[str, str], _Sensor], name: str, store: str, now_
     return found
 
 
-def _of(store: str, known: Mapping[tuple[str, str], T]) -> list[tuple[str, T]]:
+def _of[T](store: str, known: Mapping[tuple[str, str], T]) -> list[tuple[str, T]]:
     """One store's (metric name, value) pairs, sorted by name.
 
     Iterates over a copy, as the writer may be adding more.

@@ -10,7 +10,7 @@ Durations are `timedelta`s or milliseconds.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from statestore.builder import StoreBuilder, TimestampedBuilder
 from statestore.kinds.custom import Custom
@@ -28,9 +28,6 @@ from statestore.typed.serdes import Serde
 from statestore.typed.session import TypedSessionStore
 from statestore.typed.versioned import TypedVersionedStore
 from statestore.typed.window import TypedTimestampedWindowStore, TypedWindowStore
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _Mechanism = TransactionalMechanism | None
 
@@ -303,14 +300,14 @@ def in_memory_session_store(
 # Builders.
 
 
-def key_value_store_builder(
+def key_value_store_builder[K, V](
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedKeyValueStore[K, V]]:
     """A builder for a key-value store or LRU map with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedKeyValueStore(store, keys, values))
 
 
-def timestamped_key_value_store_builder(
+def timestamped_key_value_store_builder[K, V](
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedTimestampedKeyValueStore[K, V]]:
     """A builder for a key-value store of `ValueAndTimestamp`.
@@ -320,21 +317,21 @@ def timestamped_key_value_store_builder(
     return TimestampedBuilder(supplier, lambda store: TypedTimestampedKeyValueStore(store, keys, values))
 
 
-def versioned_key_value_store_builder(
+def versioned_key_value_store_builder[K, V](
     supplier: StoreSupplier[Versioned], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedVersionedStore[K, V]]:
     """A builder for a versioned store with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedVersionedStore(store, keys, values))
 
 
-def window_store_builder(
+def window_store_builder[K, V](
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedWindowStore[K, V]]:
     """A builder for a window store with these serdes."""
     return StoreBuilder(supplier, lambda store: TypedWindowStore(store, keys, values))
 
 
-def timestamped_window_store_builder(
+def timestamped_window_store_builder[K, V](
     supplier: StoreSupplier[Any], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedTimestampedWindowStore[K, V]]:
     """A builder for a window store of `ValueAndTimestamp`.
@@ -344,7 +341,7 @@ def timestamped_window_store_builder(
     return TimestampedBuilder(supplier, lambda store: TypedTimestampedWindowStore(store, keys, values))
 
 
-def session_store_builder(
+def session_store_builder[K, V](
     supplier: StoreSupplier[SessionStore], keys: Serde[K], values: Serde[V]
 ) -> StoreBuilder[TypedSessionStore[K, V]]:
     """A builder for a session store with these serdes."""

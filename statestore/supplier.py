@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from numbers import Real
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from statestore.cache.record_cache import RecordCache
 from statestore.cache.stores import CachedKeyValue, CachedTimestampedKeyValue
@@ -25,9 +25,6 @@ from statestore.kinds.timestamped_window import TimestampedWindowStore
 from statestore.kinds.window import WindowStore
 from statestore.store import TransactionalMechanism
 from statestore.windows import MAX_TIME_MS
-
-S = TypeVar("S", bound=Kind)
-S2 = TypeVar("S2", bound=Kind)
 
 Duration = timedelta | int
 """A duration: a `timedelta`, or an integer number of milliseconds."""
@@ -62,7 +59,7 @@ def require_flag(name: str, value: object) -> None:
 
 
 @dataclass(frozen=True)
-class StoreSupplier(Generic[S]):
+class StoreSupplier[S: Kind]:
     """The type and settings of a store. Create one with a factory in `statestore.stores`."""
 
     name: str
@@ -92,7 +89,7 @@ class StoreSupplier(Generic[S]):
         """
         return self if transactional is None else replace(self, transactionality=transactional)
 
-    def as_kind(self, kind: type[S2]) -> StoreSupplier[S2]:
+    def as_kind[S2: Kind](self, kind: type[S2]) -> StoreSupplier[S2]:
         """A supplier with the same settings and another store type."""
         return replace(self, kind=kind)  # type: ignore[arg-type,return-value]
 

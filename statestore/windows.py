@@ -7,15 +7,13 @@ start and excludes its end; a session includes both.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 MAX_TIME_MS = 2**63 - 1
 """The largest timestamp, 2**63 - 1."""
 
-K = TypeVar("K")
 
-
-class Windowed(NamedTuple, Generic[K]):
+class Windowed[K](NamedTuple):
     """A record key together with the start and end of its time window or session."""
 
     key: K

@@ -56,7 +56,7 @@ def reload_definitions(dagster_url: str, *, timeout_s: float = 30.0) -> bool:
         found = workspace["workspaceOrError"]["locationEntries"]
         answers = [ask_graphql(dagster_url, _RELOAD, {"name": entry["name"]}, timeout_s) for entry in found]
         loaded = [answer["reloadRepositoryLocation"]["locationOrLoadError"]["__typename"] for answer in answers]
-    except (OSError, HTTPException, ValueError, KeyError, TypeError):
+    except OSError, HTTPException, ValueError, KeyError, TypeError:
         return False
     return bool(loaded) and all(kind == "RepositoryLocation" for kind in loaded)
 

@@ -26,7 +26,7 @@ def _jobs(settings: Settings, registry: Registry) -> list[Finding]:
     for name in registry.pipeline_names():
         try:
             now = control.status(registry, name)
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             # `find_drift` already reports an unreadable definition.
             continue
         if now.desired == RUNNING and not now.alive:

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from io import BufferedReader
-from typing import Self, TypeVar, cast
+from typing import Self, cast
 
 from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
 from ops.machine.jvm_output import filtered_stderr
@@ -18,7 +18,6 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.registry import PipelineDefinition
 from statestore.errors import RollforwardError, Unavailable
 
-Result = TypeVar("Result")
 _CHILD = "from pipelines.script_runtime.calls import main; main()"
 
 
@@ -50,7 +49,7 @@ class ScriptProcess:
         self._started = None
         self._stack.close()
 
-    def call(self, query: str, function: Callable[..., Result], *arguments: object) -> Result:
+    def call[Result](self, query: str, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a module's function there, with the query's `FoundQuery` and the arguments. Raises `RollforwardError`."""
         child, requests, replies = self._started = self._started or self._start()
         _send(requests, (query, function, arguments))

@@ -45,7 +45,7 @@ class Route:
         """The pipeline's name from the alert's labels, or empty if they do not provide it."""
         try:
             return self.pipeline.format_map(labels)
-        except (KeyError, ValueError, IndexError, AttributeError, TypeError):
+        except KeyError, ValueError, IndexError, AttributeError, TypeError:
             return ""
 
 

@@ -29,7 +29,7 @@ def time_ms(text: str | None) -> int | None:
         if text.startswith("-"):
             return int(datetime.now(UTC).timestamp() * 1000 + float(text) * 1000)
         parsed = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise typer.BadParameter(
             f"not a time: {text}; write 2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago"
         ) from None

@@ -129,7 +129,7 @@ def run_backfill(
     config: BackfillConfig,
     *,
     await_driver: bool = False,
-) -> "BackfillResult":
+) -> BackfillResult:
     """Backfill one query from within a Dagster run, logging its progress.
 
     Raises `InvalidInput` if the range cannot be recomputed, and `Unavailable` if the driver is not running or does not
@@ -172,7 +172,7 @@ def run_backfill(
     return outcome.done[0]
 
 
-def metadata_of(done: "BackfillResult") -> dict[str, Any]:
+def metadata_of(done: BackfillResult) -> dict[str, Any]:
     """The metadata of a backfilled partition's materialization.
 
     The counts cover the whole backfill, not one partition.
@@ -181,7 +181,7 @@ def metadata_of(done: "BackfillResult") -> dict[str, Any]:
     return {**period, "batch": done.batch, **_counts(done)}
 
 
-def check_fields(done: "BackfillResult") -> dict[str, Any]:
+def check_fields(done: BackfillResult) -> dict[str, Any]:
     """The result fields of the asset check `equals_stream`, which passes if the backfill found equal rows and no others.
 
     A correction is the purpose of a backfill, so it is only a warning. So are rows that were not compared.
@@ -201,6 +201,6 @@ def check_fields(done: "BackfillResult") -> dict[str, Any]:
     }
 
 
-def _counts(done: "BackfillResult") -> dict[str, int]:
+def _counts(done: BackfillResult) -> dict[str, int]:
     """Without `corrected` if that is unknown."""
     return {**done.counts, "corrected": done.corrected} if done.compares_rows else done.counts

@@ -108,7 +108,7 @@ def tick(settings: Settings, history: History, cursor: str | None) -> dg.SensorR
     reported = history.latest([pipeline.outline.keys.dead_letters for pipeline in pipelines])
 
     @cache
-    def reader() -> "Reader":
+    def reader() -> Reader:
         # Loading the definitions must not load Kafka's library.
         from statestore.kafka.reader import Reader
 
@@ -123,7 +123,7 @@ def tick(settings: Settings, history: History, cursor: str | None) -> dg.SensorR
 
 
 def _events(
-    settings: Settings, registry: Registry, reader: "Reader", pipeline: Deployed, last: Reported
+    settings: Settings, registry: Registry, reader: Reader, pipeline: Deployed, last: Reported
 ) -> list[AssetEvent]:
     topic = names.dead_letter_topic(pipeline.name)
     end = reader.stable_end(topic, 0)
@@ -178,7 +178,7 @@ def _last_repair(registry: Registry, pipeline: Deployed) -> float:
     return max(pipeline.deployed_at, driver.started_at if driver else 0.0, *ends)
 
 
-def _count(reasons: dict[str, dict[str, Any]], record: "Record") -> None:
+def _count(reasons: dict[str, dict[str, Any]], record: Record) -> None:
     from pipelines.reads.dead_letters import kind_of
 
     headers = {name: (value or b"").decode(errors="replace") for name, value in record.headers}

@@ -106,7 +106,7 @@ def _names(result: Result) -> Iterable[str]:
     return CHECKS if result.stage_tasks else _CHECKS_ON_SPARK
 
 
-def _findings(settings: Settings, pipeline: str, result: Result) -> list["Finding"]:
+def _findings(settings: Settings, pipeline: str, result: Result) -> list[Finding]:
     # Loading the definitions must not import the Kafka library.
     from ops.observability.health import table_findings
     from statestore.kafka.admin import Admin
@@ -143,7 +143,7 @@ def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
     return look
 
 
-def _check_result(asset: dg.AssetKey, finding: "Finding") -> dg.AssetCheckResult:
+def _check_result(asset: dg.AssetKey, finding: Finding) -> dg.AssetCheckResult:
     """Convert the outcome of one health check to a Dagster asset check result that names its runbook."""
     plotted = {} if finding.value is None else {"figure": finding.value}
     return dg.AssetCheckResult(

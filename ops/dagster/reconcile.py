@@ -109,5 +109,5 @@ def _load(cursor: str | None) -> dict[str, SensorState]:
     """Parse the cursor. An unreadable one, as from another release, is discarded; run keys still prevent duplicates."""
     try:
         return {name: SensorState(**fields) for name, fields in json.loads(cursor or "{}").items()}
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return {}

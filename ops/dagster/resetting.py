@@ -66,7 +66,7 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
     return _report(context, config.pipeline, [one.to_json() for one in done], dry_run=dry_run)
 
 
-def _target(config: ResetConfig) -> "Target":
+def _target(config: ResetConfig) -> Target:
     """Convert the reset job's config to the position where the input starts again, such as a time or given offsets.
 
     Raises `InvalidInput` if `to` is "time" or "offsets" and that value is missing, since its default would reprocess

@@ -127,5 +127,5 @@ def may_be_alive(worker: str) -> bool:
         if host != socket.gethostname():
             return True
         return runs(int(pid), float(created))
-    except (ValueError, psutil.AccessDenied):
+    except ValueError, psutil.AccessDenied:
         return True

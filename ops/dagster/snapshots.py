@@ -141,7 +141,7 @@ def newest_snapshots(
     return materialization(pipeline, pipeline.outline.keys.snapshots, ",".join(map(str, batches)), metadata)
 
 
-def _batches(manifests: dict[str, "Manifest"]) -> dict[str, int]:
+def _batches(manifests: dict[str, Manifest]) -> dict[str, int]:
     """The oldest batch among each query's snapshots; queries number their batches separately."""
     oldest: dict[str, int] = {}
     for manifest in manifests.values():
@@ -149,7 +149,7 @@ def _batches(manifests: dict[str, "Manifest"]) -> dict[str, int]:
     return {"batch" if len(oldest) == 1 else f"batch of {query}": batch for query, batch in oldest.items()}
 
 
-def _task(task: str, manifest: "Manifest", key: str) -> dict[str, str | int]:
+def _task(task: str, manifest: Manifest, key: str) -> dict[str, str | int]:
     ends = next((step.ends for step in manifest.steps if step.batch == manifest.batch), {})
     return {
         "task": task,

@@ -122,14 +122,14 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
     return done.to_json()
 
 
-def _stop_for_preview(context: dg.OpExecutionContext, operation: "Rewind", work: "Work") -> None:
+def _stop_for_preview(context: dg.OpExecutionContext, operation: Rewind, work: Work) -> None:
     operation.stop_for_preview(work)
     if work.definition().awaits_undo:
         context.log.warning(f"{work.pipeline} is stopped until you confirm the undo, or materialize its job asset")
 
 
 @contextmanager
-def _working(context: dg.OpExecutionContext, config: ConfirmedConfig) -> Iterator["Work"]:
+def _working(context: dg.OpExecutionContext, config: ConfirmedConfig) -> Iterator[Work]:
     """What the run's operation works with. Raises `InvalidInput` if the run has a confirmation of another pipeline."""
     from ops.operations.work import Work
 
@@ -162,7 +162,7 @@ def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object)
     return {name: value for name, value in fields.items() if value}
 
 
-def _downstream_of(work: "Work", row: PipelineDefinition) -> list[PipelineDefinition]:
+def _downstream_of(work: Work, row: PipelineDefinition) -> list[PipelineDefinition]:
     from pipelines.scripts.deployment.lineage import downstream_readers, records_of, restorable_outputs
 
     rows = work.registry.pipelines()

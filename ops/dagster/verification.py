@@ -92,7 +92,7 @@ def verify_pipeline() -> None:
     verify_op()
 
 
-def _results(pipeline: Deployed, found: "Verification") -> Iterator[dg.AssetCheckResult]:
+def _results(pipeline: Deployed, found: Verification) -> Iterator[dg.AssetCheckResult]:
     for result in (result for result in pipeline.outline.results if result.stage_tasks):
         key, mine = pipeline.outline.keys.tables[result.name], found.of_query(*result.stage_tasks)
         yield dg.AssetCheckResult(

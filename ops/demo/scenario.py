@@ -12,7 +12,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import psutil
 
@@ -23,7 +22,6 @@ from ops.drivers.driver_processes import kill_all
 from pipelines.metastore.registry import DriverRow, RecoveryRow
 from statestore.recovery.planner import Strategy
 
-T = TypeVar("T")
 PIPELINE = "flights"
 # The stage of each pipeline in whose batch a kill happens. For the join it is the middle stage.
 KILLED_STAGES = {PIPELINE: f"{compare.JOINED}_2", job.PIPELINE: "days"}
@@ -156,7 +154,7 @@ class Scenario:
 
         return self._await(finished, f"Dagster run {run_id}", step)
 
-    def _await(self, condition: Callable[[], T | None], what: str, step: Step) -> T:
+    def _await[T](self, condition: Callable[[], T | None], what: str, step: Step) -> T:
         def with_progress() -> T | None:
             if self._replay.error is not None:
                 raise self._replay.error

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import psutil
 
@@ -23,12 +22,11 @@ from statestore.kafka.reader import StableReader
 from statestore.log.batch_log import BatchesLog, Planned
 from statestore.runtime.clock import Deadline
 
-T = TypeVar("T")
 _BATCH_POLL_S = 0.05
 _SAMPLE_S = 1.0
 
 
-def wait_for(what: str, condition: Callable[[], T | None], *, timeout_s: float, poll_s: float = 0.2) -> T:
+def wait_for[T](what: str, condition: Callable[[], T | None], *, timeout_s: float, poll_s: float = 0.2) -> T:
     """Poll `condition` until its result is truthy, and return that. Raises `Unavailable` after the timeout."""
     deadline = Deadline(timeout_s)
     while not deadline.has_passed:

@@ -166,5 +166,5 @@ def leftover_servers(driver: DriverRow) -> Iterator[psutil.Process]:
             process = psutil.Process(int(server["pid"]))
             if any(connection.laddr == server["socket"] for connection in process.net_connections(kind="unix")):
                 yield process
-        except (psutil.Error, KeyError, ValueError):
+        except psutil.Error, KeyError, ValueError:
             continue

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import structlog
 
@@ -13,12 +12,11 @@ log = structlog.get_logger()
 # With many pipelines the pause grows, so that reading takes a twentieth of the time.
 _PAUSE_FACTOR = 20
 _WAIT_S = 1.0
-Value = TypeVar("Value")
 # A pipeline's name and the time of its first deploy.
 Deployment = tuple[str, float]
 
 
-class BackgroundReading(Generic[Value]):
+class BackgroundReading[Value]:
     """Caches a value for each pipeline. The values are renewed only while they are requested."""
 
     def __init__(self, name: str, *, pause_s_min: float) -> None:

@@ -123,7 +123,7 @@ class Operations:
         """Update the operation if it is still this thread's. Returns False if the database is unavailable."""
         try:
             self._table.update(row, **values)
-        except (OperationalError, InterfaceError, PoolTimeout):
+        except OperationalError, InterfaceError, PoolTimeout:
             return False
         return True
 

@@ -212,7 +212,7 @@ def timestamp(time_ms: int | None) -> str | None:
         return None
     try:
         return datetime.fromtimestamp(time_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{time_ms} ms"
 
 

@@ -179,7 +179,7 @@ def restore_here(
                 restore.warn(plan)
                 reach("rewind.warned")
                 plan = restore.run(plan)
-            except (Exception, KeyboardInterrupt):
+            except Exception, KeyboardInterrupt:
                 attempt.give_up()
                 _resume_after_error(settings, registry, [each.name for each in (row, *others)], on_progress)
                 raise

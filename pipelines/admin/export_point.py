@@ -109,7 +109,7 @@ def _recovered(
     spec.folder.parent.mkdir(parents=True, exist_ok=True)
     try:
         return recovery.run(progress, read_at, RestoreListener())[0].database
-    except (Unrecoverable, Unavailable):
+    except Unrecoverable, Unavailable:
         if commit is None or commit.digest is None or not local.exists():
             raise
     wipe(spec.folder)

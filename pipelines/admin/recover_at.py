@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from typing import TypeVar
 
 from pipelines.admin.past_commit import CLONE_HINT, Progress, Rewound, commit_past_batch, require_can_go_back
 from pipelines.admin.rewind_offsets import offsets_again, ranges_of
@@ -36,7 +35,6 @@ from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 from statestore.log.batch_log import PARTIAL, Planned, Range
 
-Done = TypeVar("Done")
 _ON_SPARK_HINT = (
     "a query on Spark keeps its position in its checkpoint; to read its input again, give it a new queryName, "
     "checkpointLocation and startingOffsets, and deploy it with --replace"
@@ -75,7 +73,7 @@ def chosen(row: PipelineDefinition, query: str | None, batch: int | None) -> lis
     return found
 
 
-def one_by_one(queries: Sequence[DeployedStage], work: Callable[[DeployedStage], Done]) -> list[Done]:
+def one_by_one[Done](queries: Sequence[DeployedStage], work: Callable[[DeployedStage], Done]) -> list[Done]:
     """Run `work` on each query in turn, and return the results.
 
     If one fails, the raised error lists the queries already completed in its field `queries_done`.

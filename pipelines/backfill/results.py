@@ -51,7 +51,7 @@ class Record(NamedTuple):
 
 def _staged(rows: pa.RecordBatch) -> Iterator[Record]:
     columns = (rows[name].to_pylist() for name in ("key", "value", "time_ms", "partition", "headers"))
-    for emit, record in zip(rows["emit"].to_pylist(), map(Record, *columns), strict=True):
+    for emit, record in zip(rows["emit"].to_pylist(), map(Record, *columns, strict=False), strict=True):
         yield record._replace(value=None) if emit == EMIT_TOMBSTONE else record
 
 

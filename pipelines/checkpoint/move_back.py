@@ -120,7 +120,7 @@ class MovableCheckpoint:
                 parse_offset(line)
             for batch in self._files.numbers("commits")[-1:]:
                 json.loads(self.commit_lines(batch)[1])
-        except (ValueError, LookupError):
+        except ValueError, LookupError:
             return False
         except JavaError as error:
             if is_checksum_error(error):

@@ -104,7 +104,7 @@ class StateCopier:
             return Packed()
         try:
             index = StateIndex.read(self._repository, next(f.sha256 for f in newest.files if f.name == _INDEX))
-        except (ObjectMissing, DataCorrupted):
+        except ObjectMissing, DataCorrupted:
             return Packed()
         return index.packed.reusable({pack: info.bytes for pack, info in self._repository.files().items()})
 

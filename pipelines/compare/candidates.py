@@ -61,7 +61,7 @@ def _aggregate(session: SparkSession, plan: Plan, choices: Collection[Choice], l
     if not listed:
         return plan
 
-    columns = jvm.seq([*groups, *map(jvm.alias, arrays, names)])
+    columns = jvm.seq([*groups, *map(jvm.alias, arrays, names, strict=False)])
     frame = jvm.frame_of(
         session, jvm.logical("Aggregate", plan.groupingExpressions(), columns, plan.child(), jvm.option())
     )

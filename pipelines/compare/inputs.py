@@ -52,7 +52,7 @@ def _copied(record: Mapping[str, Any], path: Sequence[str]) -> str | None:
     try:
         for name in path[1:]:
             value = (value if isinstance(value, dict) else json.loads(value))[name]  # type: ignore[arg-type]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
     return None if value is None else _text(value)
 

@@ -229,5 +229,5 @@ def _fitting(key: GroupKey, values: Iterable[Plain]) -> Iterator[Any]:
     for value in values:
         try:
             yield fitted(value, type_)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             continue

@@ -53,7 +53,7 @@ class SlicedBackfills:
             with self._running():
                 run = self._answer(asked)
                 return [] if run is None else [run]
-        except (BatchAborted, SparkNotStarted):
+        except BatchAborted, SparkNotStarted:
             # The request did not cause this, so it does not count as one of its attempts.
             self.requests.release(asked)
             raise
@@ -75,7 +75,7 @@ class SlicedBackfills:
                 driver.batch_runner.backfill(BatchJob(planned, driver.version.runner), recompute, dry_run=True)
                 self.requests.done(recompute, None, driver.batch_runner.compared)
                 return None
-        except (Fenced, SparkNotStarted):
+        except Fenced, SparkNotStarted:
             # The request stays for the next driver.
             raise
         except (RollforwardError, *SPARK_ERRORS) as error:

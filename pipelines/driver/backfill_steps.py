@@ -123,7 +123,7 @@ class BackfillSteps:
         self.is_running = True
         try:
             return self._advance(asked)
-        except (BatchAborted, SparkNotStarted):
+        except BatchAborted, SparkNotStarted:
             # The request did not cause this, so it does not count as one of its attempts.
             self.requests.release(asked)
             raise

@@ -302,7 +302,7 @@ class BatchRunner:
         except NeedsSpark as error:
             self._log.info("the driver cannot compute the batch; using Spark", batch=planned.batch, reason=str(error))
             return None
-        except (Fenced, Unavailable):
+        except Fenced, Unavailable:
             raise
         except Exception as error:
             raise NotComputed("computing the batch in the driver failed", batch=planned.batch, error=error) from error

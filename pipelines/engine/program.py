@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
@@ -94,7 +94,6 @@ class SparkSegment:
 
 Segment = ArrowSegment | SparkSegment
 Step = Segment | Operator
-_Step = TypeVar("_Step", bound=Step)
 
 
 @dataclass(frozen=True)
@@ -177,6 +176,6 @@ class Program:
         return replace(self, branches=branches, steps=_observing(self.steps))
 
 
-def _observing(steps: Iterable[_Step]) -> tuple[_Step | Segment, ...]:
+def _observing[S: Step](steps: Iterable[S]) -> tuple[S | Segment, ...]:
     parts = (step.observing if isinstance(step, SparkSegment) and step.observing else (step,) for step in steps)
     return tuple(each for some in parts for each in some)

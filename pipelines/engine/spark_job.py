@@ -112,7 +112,7 @@ class SparkJob:
         # Select into a new DataFrame each time: one that has run keeps its shuffle files, and would return the old
         # results.
         rows = _collected(built.frame.select("*"), large=self._is_packed)
-        records, bad, values, read_bytes = map(sub, (counter.value for counter in built.counters), before)
+        records, bad, values, read_bytes = map(sub, (counter.value for counter in built.counters), before, strict=False)
         for name, value in built.metrics.value:
             report(name, value)
         built.metrics.value = []

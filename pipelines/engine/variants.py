@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -27,7 +26,6 @@ _UNDECIDED = re.compile(rf"\.{Undecided.__name__}: segment (\d+): (.*)")
 # stands for `Program.fallback`.
 Choice = frozenset[tuple[int, int]]
 _WHOLE = -1
-_Step = TypeVar("_Step", bound=Step)
 
 
 class Variants:
@@ -72,7 +70,7 @@ class Variants:
         numbers = count()
         program = self._program.fallback if _WHOLE in levels and self._program.fallback else self._program
 
-        def chosen(steps: Sequence[_Step]) -> Iterator[_Step | Segment]:
+        def chosen[S: Step](steps: Sequence[S]) -> Iterator[S | Segment]:
             for step in steps:
                 if isinstance(step, SparkSegment):
                     number = next(numbers)

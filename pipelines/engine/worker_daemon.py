@@ -42,7 +42,7 @@ def serve() -> None:
     def worker(sock: socket, authenticated: bool) -> int:
         try:
             return run_task(sock, authenticated)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             return 1
         finally:
             allocator.release_after_work()

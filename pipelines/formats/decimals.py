@@ -12,14 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from decimal import Decimal
-from typing import TypeAlias
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from pipelines.plan.types import PRECISION_MAX
 
-Decimals: TypeAlias = pa.Array | pa.Scalar
+type Decimals = pa.Array | pa.Scalar
 
 HALF_UP, HALF_EVEN, FLOOR, CEILING = "half up", "half even", "floor", "ceiling"
 WIDE_PRECISION_MAX = 76

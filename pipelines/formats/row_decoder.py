@@ -60,7 +60,7 @@ def row_of(value: Any, layout: Layout, types: Sequence[SqlType]) -> Row:
     """
     try:
         return _columns(value, layout, types)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         if layout.is_original:
             raise
     if layout.key and not layout.wrapped and not types[0].is_nested and type(value) is dict:

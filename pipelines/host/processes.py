@@ -49,7 +49,7 @@ def _runs_since(pid: int, since_boot_s: float) -> bool:
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             fields = file.read().rpartition(b")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     state, start_ticks = fields[0], int(fields[19])
     return state != b"Z" and abs(start_ticks / os.sysconf("SC_CLK_TCK") - since_boot_s) <= _SAME_S
@@ -88,7 +88,7 @@ def disk_bytes(pid: int) -> int:
     """How many bytes the process has read from and written to disks; 0 if that is unknown."""
     try:
         counters = psutil.Process(pid).io_counters()
-    except (psutil.Error, AttributeError):
+    except psutil.Error, AttributeError:
         # Some kernels have no such counters.
         return 0
     return int(counters.read_bytes + counters.write_bytes)
@@ -118,7 +118,7 @@ def _boot() -> int:
     """The boot id as a number from 1 to 65,536. It is 0 on systems without one, where start times do not shift."""
     try:
         return 1 + int(_read_once(_BOOT_ID)[:4], 16)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -189,7 +189,7 @@ def _scalar(value: Plain, type_: SqlType, column: Column, wrong: Refusal) -> Any
     if isinstance(value, str):
         try:
             return _read(value, kind)
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise wrong from None
     if kind in _BITS and isinstance(value, int) and -(2 ** _BITS[kind]) <= value < 2 ** _BITS[kind]:
         return value

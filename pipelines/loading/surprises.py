@@ -130,6 +130,6 @@ def shown(value: Any, type_: SqlType | None) -> str:
 def _json(value: Any) -> str:
     try:
         return dump(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # It repeats a field, or is very deep.
         return "{...}" if isinstance(value, dict) else "[...]"

@@ -61,7 +61,7 @@ def normalized_cron(expression: str) -> str:
 def next_tick_ms(cron: str, timezone: str, after_ms: int) -> int:
     """The first time after `after_ms` at which a normalized expression fires."""
     fields, zone = cron.split(), ZoneInfo(timezone)
-    minutes, hours, days, months, weekdays = map(_field_values, fields, _FIELDS)
+    minutes, hours, days, months, weekdays = map(_field_values, fields, _FIELDS, strict=False)
     # If both kinds of day are restricted, either one is enough.
     combined = all if "*" in (fields[2], fields[4]) else any
     day = datetime.fromtimestamp(after_ms / 1000, zone).date()

@@ -99,7 +99,7 @@ def engine_for(url: str) -> Engine:
         invalid = InvalidConfig("the database driver is not installed", driver=make_url(url).drivername, hint=hint)
     except NoSuchModuleError:
         invalid = InvalidConfig("metastore_url names an unknown kind of database", hint=_URL_HINT)
-    except (ArgumentError, InvalidRequestError, ValueError, TypeError):
+    except ArgumentError, InvalidRequestError, ValueError, TypeError:
         invalid = InvalidConfig("metastore_url is not a valid database URL", hint=_URL_HINT)
     # Raised outside the handler: the parser's error may quote the password.
     raise invalid

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property, lru_cache
-from typing import TypeVar
 
 import structlog
 
@@ -23,7 +22,6 @@ from pipelines.sql.parser import tree as t
 from pipelines.sql.planner.catalog import Relation
 
 log = structlog.get_logger()
-_Filling = TypeVar("_Filling", t.CreateAs, t.InsertSelect)
 
 
 class FullCatalogue(SnapshotCatalogue):
@@ -62,7 +60,7 @@ class FullCatalogue(SnapshotCatalogue):
             raise invalid_input(Code.UNKNOWN_SOURCE, "several pipelines define this name", name=name, hint=hint)
         return matches[0] if matches else None
 
-    def qualified(self, statement: _Filling) -> _Filling:
+    def qualified[Filling: (t.CreateAs, t.InsertSelect)](self, statement: Filling) -> Filling:
         """Rewrite the statement to name each stream or table of a deployed SQL file as `PIPELINE.NAME`.
 
         That way later deployments cannot make a name ambiguous.

@@ -497,7 +497,7 @@ def _deployed_at(session: Session, pipeline: str) -> float | None:
     """When the pipeline was deployed; None without a readable definition."""
     try:
         return float(Snapshot(session.connection()).get(PIPELINE, pipeline)["deployed_at"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
 
 

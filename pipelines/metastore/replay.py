@@ -146,7 +146,7 @@ class Replay:
             return None
         try:
             rows = untagged([row for part in self._parts for row in part.other["rows"]])
-        except (DataCorrupted, KeyError, TypeError):
+        except DataCorrupted, KeyError, TypeError:
             return Reason.BROKEN
         self._load(rows)
         self._parts = []

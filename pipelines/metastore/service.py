@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 from sqlalchemy import Engine
@@ -64,7 +64,6 @@ from statestore.kafka.reader import Record
 from statestore.runtime.clock import Deadline
 
 log = structlog.get_logger()
-Answer = TypeVar("Answer")
 ATTEMPTS = 12
 _WAIT_MAX_S = 3.0
 # How long to wait for a transaction marker, which can be written a few milliseconds after the commit returns.
@@ -289,7 +288,7 @@ class Metastore:
         except Unavailable as error:
             log.warning("could not confirm that the statement is visible to readers", offset=offset, error=str(error))
 
-    def _retried(self, attempt: Callable[[], Answer], key: str = "") -> Answer:
+    def _retried[Answer](self, attempt: Callable[[], Answer], key: str = "") -> Answer:
         """Run `attempt`, and retry with randomized exponential backoff if it is fenced, aborted or not acknowledged."""
         unknown = False
 
@@ -347,7 +346,7 @@ class Metastore:
                 value = _encoded(statement, accepted, position.head, key)
                 _require_applicable(value, position.head, snapshot)
             reach("statement.validated")
-        except (ProducerFatal, TransactionAborted):
+        except ProducerFatal, TransactionAborted:
             raise
         except Exception:
             self._abort(producer)
@@ -367,7 +366,7 @@ class Metastore:
         """Abort the transaction to unblock readers. If that fails, the next writer's `init` aborts it."""
         try:
             producer.abort()
-        except (ProducerFatal, TransactionAborted, Unavailable):
+        except ProducerFatal, TransactionAborted, Unavailable:
             return
 
     def _commit(

@@ -188,7 +188,7 @@ class Reduction:
     def _reduced(self, batches: list[pa.RecordBatch]) -> pa.RecordBatch:
         try:
             columns = pa.concat_batches(batches).columns
-        except (pa.ArrowInvalid, pa.ArrowCapacityError):
+        except pa.ArrowInvalid, pa.ArrowCapacityError:
             raise Undecided("a column is too large for one Arrow array") from None
         groups, at = _grouped(columns[: self.keys]), self.keys
         found = [each.take(groups.lasts) for each in columns[:at]]

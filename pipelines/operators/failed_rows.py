@@ -163,7 +163,7 @@ def _json_value(value: pa.Scalar) -> Any:
         return b64encode(value.as_py()).decode()
     try:
         found = value.as_py()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return value.value
     if isinstance(found, date | time):
         return found.isoformat()

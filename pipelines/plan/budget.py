@@ -11,13 +11,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from typing import ParamSpec
 
 # The unit of work is one generated character. Visiting a node of a tree costs a step.
 STEP = 80
 WORK_MAX = 40_000_000
-
-_Arguments = ParamSpec("_Arguments")
 
 
 @dataclass
@@ -59,11 +56,11 @@ def spend(work: int, at: int | None = None) -> None:
         raise budget.exhausted(budget.at)
 
 
-def metered(generate: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
+def metered[**Arguments](generate: Callable[Arguments, str]) -> Callable[Arguments, str]:
     """Decorate a function that generates SQL, so that its result's length counts against the planner's work budget."""
 
     @wraps(generate)
-    def charged(*arguments: _Arguments.args, **keywords: _Arguments.kwargs) -> str:
+    def charged(*arguments: Arguments.args, **keywords: Arguments.kwargs) -> str:
         text = generate(*arguments, **keywords)
         spend(len(text) + STEP // 4)
         return text

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from pipelines.plan.flow import (
     AS_OF,
@@ -30,8 +29,6 @@ from pipelines.plan.flow import (
 )
 from pipelines.plan.query import Aggregate, Query
 from pipelines.plan.stage import Stage, stage_of
-
-_Aggregating = TypeVar("_Aggregating", Query, Group)
 
 
 def new_slot(name: str, earlier: Sequence[object]) -> str:
@@ -68,7 +65,7 @@ def with_layouts_of(deployed: Stage, planned: Stage) -> Stage:
     return after(deployed, planned) if is_migrated else planned
 
 
-def _aggregating_after(old: _Aggregating, new: _Aggregating) -> _Aggregating:
+def _aggregating_after[Aggregating: (Query, Group)](old: Aggregating, new: Aggregating) -> Aggregating:
     if not old.aggregates or not new.aggregates:
         return new
     known = {_call(each): each.stored_as for each in old.aggregates}

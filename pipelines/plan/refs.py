@@ -128,7 +128,7 @@ def overlaps(source: str, sink: str) -> bool:
     """Whether a source, which may be a glob, names the sink, a part of it, or a folder of which it is a partition."""
     patterns, names = source.split("/"), sink.split("/")
     is_partition = all("=" in name for name in names[len(patterns) :])
-    return is_partition and all(map(_matches, patterns, names))
+    return is_partition and all(map(_matches, patterns, names, strict=False))
 
 
 def _matches(pattern: str, name: str) -> bool:

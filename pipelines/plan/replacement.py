@@ -129,8 +129,8 @@ def _change(name: str, old: Sequence[Stage] | None, new: Sequence[Stage]) -> Que
         shapes = [", ".join(stage.name for stage in stages) for stages in (old, new)]
         reason = f"its stages change from {shapes[0]} to {shapes[1]}"
         return QueryChange(name, INCOMPATIBLE, tuple(new), reason, remedy=_remedy(old, new))
-    stages = tuple(map(_continued, old, new))
-    migrations = list(map(migration_of, old, stages))
+    stages = tuple(map(_continued, old, new, strict=False))
+    migrations = list(map(migration_of, old, stages, strict=False))
     different = [part for pair in zip(old, stages, strict=True) for part in _differences(*pair)]
     if different := list(dict.fromkeys([*different, *(part for each in migrations for part in each.changed)])):
         return QueryChange(name, INCOMPATIBLE, tuple(new), f"changed: {', '.join(different)}")

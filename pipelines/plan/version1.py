@@ -62,7 +62,7 @@ def translated(sql: str) -> Node:
         with _deep_recursion():
             (parsed,) = _Parser(dialect=dialect).parse(tokens, sql)
             return _node(parsed)
-    except (ParseError, RecursionError):
+    except ParseError, RecursionError:
         # Version 1 plans quote every column, and a quoted name after a dot is a field.
         pairs = pairwise([None, *tokens])
         quoted = [(before, token) for before, token in pairs if token and token.token_type == TokenType.IDENTIFIER]

@@ -101,6 +101,9 @@ def _merged(old: SqlType, new: SqlType, path: str) -> SqlType:
     for number, (was, is_) in enumerate(zip(old.names, new.names, strict=False), 1):
         if was.upper() != is_.upper():
             raise _Conflict(f"field {number} was {paths[number - 1]} and would be {is_}")
-    shared, longer = tuple(map(_merged, old.inner, new.inner, paths)), max(new, old, key=lambda each: len(each.inner))
+    shared, longer = (
+        tuple(map(_merged, old.inner, new.inner, paths, strict=False)),
+        max(new, old, key=lambda each: len(each.inner)),
+    )
     rest = len(shared)
     return replace(new, inner=(*shared, *longer.inner[rest:]), names=(*new.names[:rest], *longer.names[rest:]))

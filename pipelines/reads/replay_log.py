@@ -85,7 +85,7 @@ def _load(home: Path, pipeline: str) -> ReplayLog | None:
         fields = stored["log"]
         rereads = [Reread(**each) for each in fields["rereads"]]
         return ReplayLog(**fields | {"replayed": set(fields["replayed"]), "rereads": rereads})
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -153,7 +153,7 @@ def typed_columns(
         if not isinstance(given, list):
             raise TypeError(text)
         return [pa.array([value]).cast(kind) for kind, value in zip(types, given, strict=True)]
-    except (ValueError, TypeError, OverflowError, pa.ArrowException):
+    except ValueError, TypeError, OverflowError, pa.ArrowException:
         columns = ", ".join(f"{name} ({kind})" for name, kind in zip(names, types, strict=True))
         raise InvalidInput("invalid key", key=text, hint=f"write it as a JSON list of {columns}") from None
 

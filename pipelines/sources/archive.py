@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import structlog
@@ -49,7 +49,6 @@ _WRITER = b"rollforward.writer"
 Progress = Callable[[str, str], None]
 # By partition, the first archived offset and the exclusive end offset.
 Spans = dict[int, tuple[int, int]]
-Part = TypeVar("Part")
 
 
 @dataclass(frozen=True)
@@ -194,7 +193,7 @@ def archive_topic(
     return archive_each(sorted(begins), one)
 
 
-def archive_each(parts: Iterable[Part], work: Callable[[Part], list[Archived]]) -> list[Archived]:
+def archive_each[Part](parts: Iterable[Part], work: Callable[[Part], list[Archived]]) -> list[Archived]:
     """Call `work` for each topic or partition. If any call fails, raise the first error after all have run."""
     done: list[Archived] = []
     failed: list[RollforwardError] = []

@@ -304,7 +304,7 @@ class _Corrected:
                 continue
             columns = (block.keys.to_pylist(), block.values.to_pylist(), offsets, block.times.to_pylist())
             headers: Sequence[Any] = block.record_headers or [()] * len(offsets)
-            originals = map(Record, *columns, headers)
+            originals = map(Record, *columns, headers, strict=False)
             corrected = (self.by_offset.get(each.offset, each) for each in originals)
             if kept := [each for each in corrected if not self._is_excluded(each)]:
                 yield _block(block.partition, kept)

@@ -11,14 +11,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
 from statestore.errors import text_of
 
 log = structlog.get_logger()
-Done = TypeVar("Done")
 
 
 def warm_up_in_background(name: str, step: Callable[[], object]) -> threading.Thread:
@@ -38,7 +37,7 @@ def warm_up_in_background(name: str, step: Callable[[], object]) -> threading.Th
     return thread
 
 
-def run_in_background(name: str, work: Callable[[], Done], into: Future[Done] | None = None) -> Future[Done]:
+def run_in_background[Done](name: str, work: Callable[[], Done], into: Future[Done] | None = None) -> Future[Done]:
     """Run `work` in a daemon thread, and return a future of its result.
 
     If `into` is already resolved, it keeps its outcome.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pyspark.sql import SparkSession
 
@@ -17,8 +17,6 @@ from pipelines.spark.java import java_causes
 # Spark, Hive and Trino ignore names that begin with an underscore.
 OWN_FOLDER = "_rollforward"
 _PARALLEL_CALLS = 16
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class Folder:
@@ -159,7 +157,7 @@ class Folder:
         self._fs.delete(self.path(name), True)
 
 
-def in_parallel(call: Callable[[Item], Result], each_of: Iterable[Item]) -> list[Result]:
+def in_parallel[Item, Result](call: Callable[[Item], Result], each_of: Iterable[Item]) -> list[Result]:
     """The results of calls that mostly wait for a file system, in order. No thread outlives this call."""
     with ThreadPoolExecutor(_PARALLEL_CALLS, thread_name_prefix="files") as threads:
         return list(threads.map(call, each_of))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import cast
 
 from pyspark.errors.exceptions.captured import CapturedException
 
@@ -30,10 +30,9 @@ _CONDITION = re.compile(rf"^(?:Caused by: |: )?(?:[\w.$]+: )?{NAMED_CONDITION.pa
 _WRAPPING_CONDITIONS = ("STREAM_FAILED", "FOREACH_BATCH_USER_FUNCTION_ERROR", "FOREACH_USER_FUNCTION_ERROR")
 _WHILE_HANDLING = "\nDuring handling of the above exception, another exception occurred:\n"
 _RECORD = "_error_record"
-_Error = TypeVar("_Error", bound=BaseException)
 
 
-def explained(error: _Error, cause: ErrorRecord) -> _Error:
+def explained[Error: BaseException](error: Error, cause: ErrorRecord) -> Error:
     """Return the error, which wraps another one, marked so that `record_of` gives `cause` for it."""
     setattr(error, _RECORD, cause)
     return error

@@ -76,7 +76,7 @@ def equal(wanted: Any, actual: Any) -> bool:
     if isinstance(wanted, dict) and isinstance(actual, dict):
         return wanted.keys() == actual.keys() and all(equal(wanted[name], actual[name]) for name in wanted)
     if isinstance(wanted, list) and isinstance(actual, list):
-        return len(wanted) == len(actual) and all(map(equal, wanted, actual))
+        return len(wanted) == len(actual) and all(map(equal, wanted, actual, strict=False))
     if _is_number(wanted) and _is_number(actual):
         return _numbers_equal(wanted, actual)
     if isinstance(wanted, str) and _is_number(actual):

@@ -105,14 +105,14 @@ def _record(fields: Any, path: Path, number: int) -> Record:
 def _timestamp(timestamp: Any) -> int | None:
     try:
         return None if timestamp is None else int(timestamp)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise ValueError('"timestamp" must be a number of milliseconds since 1970') from None
 
 
 def _window(window: Any) -> WindowBounds | None:
     try:
         return None if window is None else WindowBounds(int(window["start"]), int(window["end"]))
-    except (TypeError, KeyError, ValueError, OverflowError):
+    except TypeError, KeyError, ValueError, OverflowError:
         raise ValueError('"window" must be an object with "start" and "end" in milliseconds') from None
 
 
@@ -122,7 +122,7 @@ def _headers(headers: Any) -> tuple[tuple[str, str | None], ...] | None:
     try:
         named = ({str(name).upper(): value for name, value in header.items()} for header in headers)
         return tuple((str(header["KEY"]), header.get("VALUE")) for header in named)
-    except (TypeError, KeyError, AttributeError):
+    except TypeError, KeyError, AttributeError:
         raise ValueError('"headers" must be a list of objects with "KEY" and "VALUE"') from None
 
 

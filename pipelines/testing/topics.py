@@ -44,7 +44,7 @@ class Topic:
 
     def put(self, record: Record) -> None:
         """Serialize and append an input record. Raises `InvalidInput` if it does not match the topic's columns."""
-        key, value = map(_bytes, (record.key, record.value), self._codecs)
+        key, value = map(_bytes, (record.key, record.value), self._codecs, strict=False)
         self.records.append(Stored(key, value, record.timestamp or 0, record.window, _headers(record)))
 
     def as_declared(self, record: Record) -> Record:

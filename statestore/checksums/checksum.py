@@ -23,7 +23,7 @@ _CHUNK = 4096
 def entry_hashes(keys: Sequence[bytes], values: Sequence[bytes | None]) -> list[int]:
     """The 64-bit hash of each entry. A value of None means no entry, and gives 0."""
     if None not in values:
-        return list(map(xxh3_64_intdigest, map(add, keys, values), map(len, keys)))
+        return list(map(xxh3_64_intdigest, map(add, keys, values, strict=False), map(len, keys), strict=False))
     return [
         0 if value is None else xxh3_64_intdigest(key + value, len(key))
         for key, value in zip(keys, values, strict=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import llvmlite.binding
 import numba
@@ -17,12 +17,8 @@ from statestore.columnar.jit_cache import use_cache
 
 log = structlog.get_logger()
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Scalar = TypeVar("Scalar", bound=np.generic)
 
-
-def compiled(function: Callable[P, T]) -> Callable[P, T]:
+def compiled[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Compile the function with Numba, once per combination of argument types. It runs without the GIL.
 
     There are no bounds checks, and integers are 64 bits wide.
@@ -30,7 +26,7 @@ def compiled(function: Callable[P, T]) -> Callable[P, T]:
     return _machine_code(function)
 
 
-def compiled_without_refcounts(function: Callable[P, T]) -> Callable[P, T]:
+def compiled_without_refcounts[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Compile a function with Numba, without reference counting. It must neither allocate nor return arrays.
 
     The caller must keep the arrays alive. Numba otherwise updates an atomic count for every slice and every array that
@@ -39,7 +35,7 @@ def compiled_without_refcounts(function: Callable[P, T]) -> Callable[P, T]:
     return _machine_code(function, _nrt=False)
 
 
-def _machine_code(function: Callable[P, T], **options: Any) -> Callable[P, T]:
+def _machine_code[**P, T](function: Callable[P, T], **options: Any) -> Callable[P, T]:
     made: Any = numba.njit(nogil=True, **options)(function)
     try:
         use_cache(made)
@@ -48,7 +44,7 @@ def _machine_code(function: Callable[P, T], **options: Any) -> Callable[P, T]:
     return cast(Callable[P, T], made)
 
 
-def inlined(function: Callable[P, T]) -> Callable[P, T]:
+def inlined[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Inline the function into compiled callers. A real call would update the reference counts of its arrays."""
     return cast(Callable[P, T], numba.njit(inline="always")(function))
 
@@ -65,7 +61,7 @@ memcpy: Any = types.ExternalFunction("memcpy", types.intp(types.intp, types.intp
 memcmp: Any = types.ExternalFunction("memcmp", types.int32(types.intp, types.intp, types.intp))
 
 
-def read_only(array: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
+def read_only[Scalar: np.generic](array: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
     """A read-only view of the array.
 
     Numba compiles separately for writable and read-only arrays, and Arrow returns both kinds.

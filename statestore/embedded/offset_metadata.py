@@ -58,5 +58,5 @@ class OffsetMetadata:
             }
             times = {name: at for name, at in zip(stores, fields.get("times", ()), strict=False) if at >= 0}
             return cls(fields["owner"], fields["number"], stores, times, dict(fields.get("inputs", {})))
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             return None

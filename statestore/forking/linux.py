@@ -20,7 +20,7 @@ def is_supported() -> bool:
     try:
         with adopting_orphans():
             return bool(_argument_addresses())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import threading
 from contextlib import suppress
-from typing import IO, TypeAlias
+from typing import IO
 
 from statestore.runtime.clock import Deadline
 
@@ -49,4 +49,4 @@ class ForkedProcess:
                 os.kill(self.pid, signal.SIGKILL)
 
 
-Child: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
+type Child = subprocess.Popen[bytes] | ForkedProcess

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import confluent_kafka as ck
 from confluent_kafka.admin import AdminClient
@@ -20,8 +20,6 @@ from statestore.kafka.oauth import with_provider
 from statestore.kafka.refusals import rejected_setting
 from statestore.runtime.clock import Deadline
 
-Answer = TypeVar("Answer")
-Client = TypeVar("Client")
 # The first metadata response closes the bootstrap connection. Other requests on it are lost, and are retried only after
 # three seconds (offsets) or half a second (transaction coordinator). A second request waits for the lasting connection.
 _CONNECT_REQUESTS = 2
@@ -112,7 +110,9 @@ def corrupt_batch_error(error: str, topic: str | None, partition: int | None, of
     )
 
 
-def new_client(make: Callable[[dict[str, Any]], Client], config: KafkaConfig, settings: dict[str, Any]) -> Client:
+def new_client[Client](
+    make: Callable[[dict[str, Any]], Client], config: KafkaConfig, settings: dict[str, Any]
+) -> Client:
     """Create a Kafka client with `make`. A rejected setting raises `InvalidConfig`, with setting values masked."""
     try:
         return make(with_provider(settings))
@@ -210,7 +210,7 @@ def is_transient(error: BaseException) -> bool:
     return cause.retriable() or cause.code() in _TRANSIENT
 
 
-def request_with_retries(
+def request_with_retries[Answer](
     admin: AdminClient | ck.Consumer, config: KafkaConfig, what: str, question: Callable[[], Answer], **fields: object
 ) -> Answer:
     """Run the request `question`, retrying transient errors until the request timeout. Failures raise `Unavailable`."""
@@ -237,7 +237,7 @@ def _retry_policy(seconds: float) -> Retrying:
     )
 
 
-def _answer(_: AdminClient | ck.Consumer, question: Callable[[], Answer]) -> Answer:
+def _answer[Answer](_: AdminClient | ck.Consumer, question: Callable[[], Answer]) -> Answer:
     try:
         return question()
     except ck.KafkaException as raised:

@@ -41,6 +41,6 @@ class FollowingReader(StableReader):
         if known.end < end:
             for block in BlockReader(self.config).read(topic, partition, start=known.end, end=end):
                 columns = (each.to_pylist() for each in (block.keys, block.values, block.offsets, block.times))
-                known.newest |= {record.key or b"": record for record in map(Record, *columns)}
+                known.newest |= {record.key or b"": record for record in map(Record, *columns, strict=False)}
             known.end = end
         return known.newest

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import confluent_kafka as ck
 
 from statestore.config import KafkaConfig
 from statestore.kafka.connection import attempt_timeout_s, client_settings, new_client, request_with_retries
 
-Answer = TypeVar("Answer")
 TopicPartition = tuple[str, int]
 
 
@@ -43,7 +41,9 @@ class GroupOffsets:
         """Store a string with the consumer group's offset of this partition, which is set to 0."""
         self.commit([ck.TopicPartition(*partition, 0, metadata)])
 
-    def _with_consumer(self, what: str, question: Callable[[ck.Consumer], Answer], *, stable: bool = True) -> Answer:
+    def _with_consumer[Answer](
+        self, what: str, question: Callable[[ck.Consumer], Answer], *, stable: bool = True
+    ) -> Answer:
         isolation = "read_committed" if stable else "read_uncommitted"
         settings = client_settings(self._config, group_id=self._group, isolation_level=isolation)
         consumer = new_client(ck.Consumer, self._config, settings)

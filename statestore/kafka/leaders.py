@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import confluent_kafka as ck
@@ -19,8 +19,6 @@ from confluent_kafka.admin import AdminClient
 from statestore.config import KafkaConfig
 from statestore.kafka.connection import attempt_timeout_s, client_settings
 from statestore.kafka.descriptions import take_topic_id
-
-Sent = TypeVar("Sent")
 
 
 class _Cached(NamedTuple):
@@ -54,7 +52,7 @@ def require_leaders(admin: AdminClient, config: KafkaConfig, partitions: Iterabl
         _cached.setdefault(admin, {})[topic] = _Cached(leaders, asked_at)
 
 
-def send_to_leaders(
+def send_to_leaders[Sent](
     admin: AdminClient, config: KafkaConfig, partitions: Collection[ck.TopicPartition], send: Callable[[], Sent]
 ) -> Sent:
     """Have `send` begin its requests, and return their futures. If one fails, the caller must `forget_leaders`.

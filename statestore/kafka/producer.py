@@ -590,7 +590,7 @@ class TransactionalProducer:
         """Poll delivery reports and errors once. Returns False if there were none."""
         try:
             return self._producer.poll(0) > 0
-        except (ck.KafkaException, SystemError):
+        except ck.KafkaException, SystemError:
             # A fatal error interrupts the poll, so more events may be waiting.
             return True
 

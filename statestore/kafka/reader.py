@@ -225,7 +225,7 @@ class Reader(LogBounds):
         start: int,
         end: int | None = None,
         uncommitted: bool = False,
-    ) -> Generator[list[Record], None, None]:
+    ) -> Generator[list[Record]]:
         """Yield chunks of the committed records from `start` to `end` (exclusive), or to the end of the log.
 
         With `uncommitted`, records of aborted and open transactions are included.
@@ -314,7 +314,7 @@ class Reader(LogBounds):
         """Convert one partition's messages to records."""
         try:
             return [_record(message, tuple(message.headers() or ())) for message in messages]
-        except (SystemError, UnicodeDecodeError):
+        except SystemError, UnicodeDecodeError:
             # The binding fails on a header name that is not UTF-8, which brokers accept. Our own consumer does not.
             from statestore.kafka.blocks import BlockReader
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from tenacity import Retrying, retry_if_exception_type, stop_before_delay, wait_exponential
@@ -19,7 +19,6 @@ from statestore.errors import InvalidConfig, Unavailable
 from statestore.runtime.environment import as_service
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 AVRO, PROTOBUF, JSON = "AVRO", "PROTOBUF", "JSON"
 # The registry's codes for an unknown subject, version and schema. Any other 404 comes from a wrong URL.
@@ -154,7 +153,7 @@ class SchemaRegistry:
             raise InvalidConfig("a schema refers to one that is not registered", subject=reference.subject) from None
         return self._resolved(found.schema)
 
-    def _call(self, request: Callable[[Any], T], **fields: object) -> T:
+    def _call[T](self, request: Callable[[Any], T], **fields: object) -> T:
         retrying = Retrying(
             retry=retry_if_exception_type(Unavailable),
             stop=stop_before_delay(self._retry_s),
@@ -166,7 +165,7 @@ class SchemaRegistry:
         return answer
 
     @as_service()
-    def _once(self, request: Callable[[Any], T], fields: dict[str, Any]) -> T:
+    def _once[T](self, request: Callable[[Any], T], fields: dict[str, Any]) -> T:
         from confluent_kafka.schema_registry.error import SchemaRegistryError
 
         client, fields = self._client, {"url": self._masked_url, **fields}

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import count
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from statestore.columnar.columns import Columns, Entries
 from statestore.context import ChangelogRecord, Headers, StoreContext, StoreVersion
@@ -23,9 +23,6 @@ from statestore.transactions.base import Transaction
 from statestore.transactions.direct import DirectTransaction
 from statestore.windows import MAX_TIME_MS
 
-K = TypeVar("K")
-V = TypeVar("V")
-Found = TypeVar("Found")
 UNCOMMITTED_BYTES = "uncommitted-bytes"
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 # How often an in-memory READ_COMMITTED read is tried without a lock. After that it blocks commits.
@@ -392,7 +389,7 @@ class Kind(StateStore):
         found = self.context.version(self._name, persistent=self._persistent, seen_by=self.transaction)
         return found or StoreVersion()
 
-    def _of_one_version(self, isolation: Isolation, read: Callable[[int], Found]) -> Found:
+    def _of_one_version[Found](self, isolation: Isolation, read: Callable[[int], Found]) -> Found:
         """Run a read of several steps, passing it the stream time at this isolation level.
 
         With READ_COMMITTED all steps see the same commit. Each commit changes the checkpoint atomically, and the read
@@ -464,7 +461,9 @@ class Kind(StateStore):
             for value in values:
                 self._require_value(value)
 
-    def _iterate(self, pieces: Iterator[list[tuple[K, V]]], *, ends_with_store: bool = False) -> StoreIterator[K, V]:
+    def _iterate[K, V](
+        self, pieces: Iterator[list[tuple[K, V]]], *, ends_with_store: bool = False
+    ) -> StoreIterator[K, V]:
         """Wrap lists of entries in a `StoreIterator`, which fails or ends when this store is closed."""
         iterator = StoreIterator(pieces, ends_with_store=ends_with_store)
         self._iterators.add(iterator)

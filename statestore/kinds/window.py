@@ -150,7 +150,7 @@ class WindowStore(Segmented):
 
     def _stored_keys(self, keys: list[bytes], starts_ms: list[int]) -> list[bytes]:
         if self.retain_duplicates:
-            return list(map(self._stored_key, keys, starts_ms))
+            return list(map(self._stored_key, keys, starts_ms, strict=False))
         return layout.pack_all(keys, starts_ms)
 
     def _stored_key(self, key: bytes, start_ms: int) -> bytes:

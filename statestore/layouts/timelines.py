@@ -10,17 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from statestore.layouts.history import History, Version
 from statestore.layouts.segments import Segments
 from statestore.layouts.timestamped import pack, unpack
 
-V = TypeVar("V")
-
 
 @dataclass(frozen=True)
-class VersionedRecord(Generic[V]):
+class VersionedRecord[V]:
     """A value that is valid from `valid_from_ms` (inclusive) to `valid_to_ms` (exclusive; None for the newest version)."""
 
     value: V

@@ -32,7 +32,7 @@ def pack_all(keys: Iterable[bytes], starts_ms: list[int]) -> list[bytes]:
     Each distinct start is encoded only once.
     """
     suffixes = {start_ms: _SUFFIX.pack(start_ms, 0) for start_ms in set(starts_ms)}
-    return list(map(add, keys, map(suffixes.__getitem__, starts_ms)))
+    return list(map(add, keys, map(suffixes.__getitem__, starts_ms), strict=False))
 
 
 def unpack(stored: bytes) -> tuple[bytes, int, int]:

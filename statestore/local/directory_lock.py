@@ -97,7 +97,7 @@ def socket_of_holder(folder: Path) -> str:
     """The address of the driver that holds the directory's lock; empty if the holder is no driver."""
     try:
         return str(json.loads(_file(folder).read_text()).get("driver_socket", ""))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return ""
 
 
@@ -123,7 +123,7 @@ def kill_zombie(folder: Path) -> bool:
         return _await_exit(process)
     except psutil.NoSuchProcess:
         return True
-    except (FileNotFoundError, ValueError, KeyError, psutil.Error):
+    except FileNotFoundError, ValueError, KeyError, psutil.Error:
         return False
 
 

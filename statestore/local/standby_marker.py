@@ -44,7 +44,7 @@ def read_marker(folder: Path) -> StandbyMarker | None:
         return StandbyMarker(fields["owner"], fields["caught_up_at_ms"], commit)
     except FileNotFoundError:
         return None
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return StandbyMarker(depends_on=Checkpoint(-1))
 
 

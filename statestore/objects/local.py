@@ -120,7 +120,7 @@ class LocalObjects(ObjectStore):
         with self._errors("head", key):
             try:
                 about = path.stat()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return None
         return ObjectInfo(key, about.st_size, about.st_mtime)
 
@@ -154,7 +154,7 @@ class LocalObjects(ObjectStore):
         with self._errors("refresh", key):
             try:
                 os.utime(self._path(key))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return False
         return True
 

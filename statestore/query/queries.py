@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from statestore.iterator import StoreIterator
 from statestore.kinds.key_value import KeyValue
@@ -24,12 +24,8 @@ from statestore.typed.key_value import TypedTimestampedKeyValueStore
 from statestore.typed.serdes import ValueAndTimestamp
 from statestore.windows import Windowed
 
-K = TypeVar("K")
-V = TypeVar("V")
-R = TypeVar("R")
 
-
-class Query(ABC, Generic[R]):
+class Query[R](ABC):
     """The base class of queries. Ranges include both bounds; a bound of None is open."""
 
     kinds: ClassVar[tuple[type, ...]]
@@ -49,7 +45,7 @@ def _plain(value: Any) -> Any:
 
 
 @dataclass(frozen=True)
-class KeyQuery(Query[V | None], Generic[K, V]):
+class KeyQuery[K, V](Query[V | None]):
     """A query for the value of one key in a key-value store, without its timestamp."""
 
     key: K
@@ -64,7 +60,7 @@ class KeyQuery(Query[V | None], Generic[K, V]):
 
 
 @dataclass(frozen=True)
-class TimestampedKeyQuery(Query[ValueAndTimestamp[V] | None], Generic[K, V]):
+class TimestampedKeyQuery[K, V](Query[ValueAndTimestamp[V] | None]):
     """A query for the value and timestamp of one key in a typed timestamped store."""
 
     key: K
@@ -82,7 +78,7 @@ class TimestampedKeyQuery(Query[ValueAndTimestamp[V] | None], Generic[K, V]):
 
 
 @dataclass(frozen=True)
-class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
+class RangeQuery[K, V](Query[StoreIterator[K, V]]):
     """A query for the entries of a key-value store between two keys, or with a key prefix."""
 
     lower: K | None = None
@@ -149,7 +145,7 @@ class RangeQuery(Query[StoreIterator[K, V]], Generic[K, V]):
 
 
 @dataclass(frozen=True)
-class TimestampedRangeQuery(RangeQuery[K, ValueAndTimestamp[V]], Generic[K, V]):
+class TimestampedRangeQuery[K, V](RangeQuery[K, ValueAndTimestamp[V]]):
     """A `RangeQuery` that returns values with their timestamps, from a typed timestamped store."""
 
     def answered_by(self, store: Any) -> bool:
@@ -160,7 +156,7 @@ class TimestampedRangeQuery(RangeQuery[K, ValueAndTimestamp[V]], Generic[K, V]):
 
 
 @dataclass(frozen=True)
-class WindowKeyQuery(Query[StoreIterator[int, V]], Generic[K, V]):
+class WindowKeyQuery[K, V](Query[StoreIterator[int, V]]):
     """A query for the (window start, value) of one key's windows that start from `from_ms` to `to_ms`."""
 
     key: K
@@ -177,7 +173,7 @@ class WindowKeyQuery(Query[StoreIterator[int, V]], Generic[K, V]):
 
 
 @dataclass(frozen=True)
-class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
+class WindowRangeQuery[K, V](Query[StoreIterator[Windowed[K], V]]):
     """A query for the windows of all keys in a time range, or for all sessions of one key."""
 
     key: K | None = None
@@ -205,11 +201,12 @@ class WindowRangeQuery(Query[StoreIterator[Windowed[K], V]], Generic[K, V]):
             found = store.fetch_all(self.from_ms, self.to_ms, isolation)
         else:
             found = store.fetch(self.key, isolation)
-        return found.map(lambda window, value: (window, _plain(value)))
+        plain: StoreIterator[Windowed[K], V] = found.map(lambda window, value: (window, _plain(value)))
+        return plain
 
 
 @dataclass(frozen=True)
-class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
+class VersionedKeyQuery[K, V](Query[VersionedRecord[V] | None]):
     """A query for the newest version of a key, or the one valid at a given time (KIP-960)."""
 
     key: K
@@ -234,7 +231,7 @@ class VersionedKeyQuery(Query[VersionedRecord[V] | None], Generic[K, V]):
 
 
 @dataclass(frozen=True)
-class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V]):
+class MultiVersionedKeyQuery[K, V](Query[Iterator[VersionedRecord[V]]]):
     """A query for the versions of a key that were valid at any time in a range."""
 
     key: K
@@ -272,7 +269,7 @@ class MultiVersionedKeyQuery(Query[Iterator[VersionedRecord[V]]], Generic[K, V])
         return found
 
 
-def _require(key: K) -> K:
+def _require[K](key: K) -> K:
     if key is None:
         raise TypeError("a query's key must not be None")
     return key

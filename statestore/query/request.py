@@ -8,17 +8,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from statestore.position import Position
 from statestore.query.queries import Query
 from statestore.store import Isolation
 
-R = TypeVar("R")
-
 
 @dataclass(frozen=True)
-class StateQueryRequest(Generic[R]):
+class StateQueryRequest[R]:
     """A query for one store: `StateQueryRequest.in_store(name).with_query(query)`. Each method returns a copy."""
 
     store_name: str
@@ -69,7 +67,7 @@ class InStore:
 
     store_name: str
 
-    def with_query(self, query: Query[R]) -> StateQueryRequest[R]:
+    def with_query[R](self, query: Query[R]) -> StateQueryRequest[R]:
         """Create the interactive query request that runs `query` on the named state store."""
         return StateQueryRequest(self.store_name, query)
 

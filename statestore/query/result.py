@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Generic, TypeVar
 
 from statestore.position import Position
-
-R = TypeVar("R")
 
 
 class FailureReason(Enum):
@@ -28,7 +25,7 @@ class FailureReason(Enum):
 
 
 @dataclass(frozen=True)
-class QueryResult(Generic[R]):
+class QueryResult[R]:
     """One partition's result of an interactive query. The answer reflects at least the input offsets in `position`."""
 
     answer: R | None = None
@@ -51,7 +48,7 @@ class QueryResult(Generic[R]):
 
 
 @dataclass(frozen=True)
-class StateQueryResult(Generic[R]):
+class StateQueryResult[R]:
     """The results of an interactive query, by partition."""
 
     partition_results: Mapping[int, QueryResult[R]]

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 from statestore.errors import InvalidStateStore
 from statestore.kinds.base import Kind
@@ -28,8 +28,6 @@ from statestore.query.request import QueryableStoreType, StateQueryRequest, Stor
 from statestore.query.result import FailureReason, QueryResult, StateQueryResult
 from statestore.store import Isolation
 from statestore.typed.base import TypedStore
-
-R = TypeVar("R")
 
 _KINDS: dict[QueryableStoreType, type] = {
     QueryableStoreType.KEY_VALUE: KeyValue,
@@ -83,7 +81,7 @@ class ReadOnlyStore:
             raise AttributeError(f"a read-only store has no method {name}")
         return partial(self._read, getattr(self._store, name))
 
-    def _read(self, read: Callable[..., R], *args: Any, **options: Any) -> R:
+    def _read[R](self, read: Callable[..., R], *args: Any, **options: Any) -> R:
         before = _open_token(self._store)
         found = read(*args, isolation=self._isolation, **options)
         if not self._stale and (before is None or _open_token(self._store) is not before):
@@ -118,7 +116,7 @@ class QueryableStores:
             kept = {number: entry for number, entry in self._stores.get(store.name, {}).items() if number != partition}
             self._stores = {**self._stores, store.name: kept}
 
-    def query(self, request: StateQueryRequest[R]) -> StateQueryResult[R]:
+    def query[R](self, request: StateQueryRequest[R]) -> StateQueryResult[R]:
         """Run the query on each requested partition. Raises `InvalidStateStore` for an unknown store name."""
         stores = self._named(request.store_name)
         wanted = sorted(stores) if request.partitions is None else sorted(request.partitions)
@@ -170,7 +168,7 @@ class QueryableStores:
             return Isolation.READ_UNCOMMITTED
         return asked or self._default_isolation
 
-    def _ask(self, request: StateQueryRequest[R], partition: int, entry: tuple[Any, bool] | None) -> QueryResult[R]:
+    def _ask[R](self, request: StateQueryRequest[R], partition: int, entry: tuple[Any, bool] | None) -> QueryResult[R]:
         if self._partitions is not None and not 0 <= partition < self._partitions:
             return _failed(FailureReason.DOES_NOT_EXIST, f"the store has {self._partitions} partitions")
         if entry is None or not entry[0].is_open():
@@ -194,7 +192,7 @@ class QueryableStores:
             return _failed(FailureReason.NOT_ACTIVE, "the partition was reopened during the query")
         return result
 
-    def _answer(self, request: StateQueryRequest[R], store: Any, partition: int) -> QueryResult[R]:
+    def _answer[R](self, request: StateQueryRequest[R], store: Any, partition: int) -> QueryResult[R]:
         began = time.perf_counter_ns()
         isolation = self._isolation(store, request.isolation)
         # Read the position first, so that the answer is at least as recent as it.
@@ -224,5 +222,5 @@ def _open_token(store: object) -> object | None:
     return None if kind.context.restoring else kind.context
 
 
-def _failed(reason: FailureReason, message: str) -> QueryResult[R]:
+def _failed[R](reason: FailureReason, message: str) -> QueryResult[R]:
     return QueryResult(None, reason, message)

@@ -126,7 +126,7 @@ def load_rates(folder: Path) -> Rates:
         restore = {str(k): float(v) for k, v in fields["restore_bytes_per_s"].items()}
         rebuild = float(fields.get("rebuild_records_per_s", _REBUILD_GUESS))
         return Rates(float(fields["replay_records_per_s"]), restore, rebuild_records_per_s=rebuild)
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return Rates()
 
 

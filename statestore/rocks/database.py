@@ -22,7 +22,7 @@ from itertools import islice
 from operator import le
 from pathlib import Path
 from threading import Lock, RLock
-from typing import TypeVar, cast
+from typing import cast
 from weakref import WeakSet
 
 import rocksdict as rd
@@ -51,7 +51,6 @@ _LOADING = "loading"
 _STALL = re.compile(r"Cumulative stall: (\d+):(\d+):([\d.]+)")
 # RocksDB also flushes by itself, and does not report that.
 _WRITES_PER_FILE_CHECK = 1000
-Held = TypeVar("Held", Scan, PinnedIterator)
 
 
 class Database(Backend):
@@ -261,7 +260,7 @@ class Database(Backend):
         if family is None:
             return found
         try:
-            if all(map(le, keys, islice(keys, 1, None))):
+            if all(map(le, keys, islice(keys, 1, None), strict=False)):
                 for start in range(0, len(keys), CHUNK):
                     found[start : start + CHUNK] = family.get(keys[start : start + CHUNK])  # type: ignore[arg-type, assignment]
                 return found
@@ -309,7 +308,7 @@ class Database(Backend):
     def _opened(self, source: rd.Rdict, lower: bytes | None, upper: bytes | None, *, reverse: bool) -> Scan:
         return self._hold(Scan(source, upper if reverse else lower, self.folder, reverse=reverse))
 
-    def _hold(self, one: Held) -> Held:
+    def _hold[Held: (Scan, PinnedIterator)](self, one: Held) -> Held:
         with self._iterators_lock:
             if self._open:
                 self._held.add(one)
@@ -475,7 +474,7 @@ class Database(Backend):
         for keys, values in entries.slices():
             if None not in values:
                 # Loop in C: a Python loop would cost as much as the calls themselves.
-                deque(map(writer.__setitem__, keys, cast(list[bytes], values)), maxlen=0)
+                deque(map(writer.__setitem__, keys, cast(list[bytes], values), strict=False), maxlen=0)
                 continue
             for key, value in zip(keys, values, strict=True):
                 if value is None:
@@ -576,7 +575,7 @@ def _add(batch: rd.WriteBatch, handle: rd.ColumnFamily, changes: Changes) -> Non
     batch.set_default_column_family(handle)
     if isinstance(changes, ChangeColumns) and None not in changes.values:
         # Loop in C: a Python loop would add a quarter to the cost.
-        deque(map(batch.__setitem__, changes.keys, cast(list[bytes], changes.values)), maxlen=0)
+        deque(map(batch.__setitem__, changes.keys, cast(list[bytes], changes.values), strict=False), maxlen=0)
         return
     for key, value in changes:
         if value is None:

@@ -44,7 +44,7 @@ def find_inconsistency(folder: Path) -> str:
         manifest = read_manifest(folder)
         logs = sorted((int(path.stem), path) for path in folder.glob("*.log"))
         needed = [path.read_bytes() for number, path in logs if number >= manifest.keep]
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return ""
     return _behind(manifest) or _gap(manifest, needed)
 
@@ -64,7 +64,7 @@ def manifest_end(folder: Path) -> tuple[str, int, int]:
     try:
         name = (folder / "CURRENT").read_text().strip()
         status = (folder / name).stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return name, 0, 0
     return name, status.st_ino, status.st_size
 

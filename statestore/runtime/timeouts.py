@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import TypeVar
-
-Answer = TypeVar("Answer")
 
 
-def call_with_timeout(seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
+def call_with_timeout[Answer](seconds: float, what: str, call: Callable[[], Answer]) -> Answer:
     """Run `call` in a daemon thread named `what`, and return its result or raise its error.
 
     Raises `TimeoutError` after `seconds`. The call then keeps running, but does not prevent the process from exiting.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -21,11 +21,8 @@ from statestore.server.staging import SCANNED
 from statestore.server.task import Task
 from statestore.server.write_stream import IncomingPart
 
-Arguments = ParamSpec("Arguments")
-Answer = TypeVar("Answer")
 
-
-def _as_over_flight(call: Callable[Arguments, Answer]) -> Callable[Arguments, Answer]:
+def _as_over_flight[**Arguments, Answer](call: Callable[Arguments, Answer]) -> Callable[Arguments, Answer]:
     """Replace the server's errors. They get no cause, because its frames could keep a store open."""
 
     @wraps(call)

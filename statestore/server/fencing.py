@@ -45,7 +45,7 @@ def fenced_if_replaced(log: BatchesLog, epoch: int, who: str) -> Iterator[None]:
     """
     try:
         yield
-    except (Unrecoverable, DataCorrupted):
+    except Unrecoverable, DataCorrupted:
         with suppress(Unavailable, Unrecoverable):
             if (newest := log.newest_epoch()) > epoch:
                 require_epoch(log, newest, epoch, who)

@@ -136,7 +136,8 @@ class KeyFilter:
         if self._complete is None:
             self._absent += int(in_group.sum())
             return np.ones(len(lowers), np.bool_)
-        return ~in_group | _may_have(self._complete, prefix_hashes(lowers, sizes))
+        passed: Bools = ~in_group | _may_have(self._complete, prefix_hashes(lowers, sizes))
+        return passed
 
     def states(self, keys: pa.BinaryArray, read: Read) -> pa.BinaryArray:
         """The values of the keys, null for a missing key. Only keys that the store may have are fetched with `read`."""

@@ -54,7 +54,7 @@ def from_flight(error: Exception) -> errors.RollforwardError:
             fields = loads(detail)
             kind = _KINDS.get(fields["kind"], errors.Unavailable)
             return kind(fields["message"], hint=fields["hint"], **fields["fields"])
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             pass
     first_line = str(error).splitlines()[0] if str(error) else type(error).__name__
     return errors.Unavailable("store server is not responding", error=first_line)

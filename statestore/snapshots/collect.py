@@ -22,7 +22,7 @@ import time
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -49,7 +49,6 @@ _DELETE_BATCH_KEYS = 1000
 _IN_FLIGHT_MAX_S = 900.0
 # How long a killed collection blocks snapshots. It outlasts a delete request with all its retries.
 _MARK_LIFE_S = 300.0
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -190,7 +189,7 @@ def _gc_lease(repository: Repository, config: SnapshotConfig) -> Iterator[DatedL
     drop_lease(objects, mark)
 
 
-def _renewing(repository: Repository, mark: Lease, items: Iterable[T]) -> Iterator[T]:
+def _renewing[T](repository: Repository, mark: Lease, items: Iterable[T]) -> Iterator[T]:
     """Yield the items, and keep the mark alive meanwhile."""
     for item in items:
         renew_mark(repository.objects, mark)

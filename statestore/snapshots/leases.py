@@ -133,7 +133,7 @@ def read_leases(objects: ObjectStore, prefix: str, now_s: float) -> Leases:
             listed = list(fields["files"])
         except ObjectMissing:
             continue
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             # An incomplete upload, which some servers list under a temporary name. Its writer will retry or abort.
             continue
         if info.modified_at_s + life_s < now_s:

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
-from typing import TypeVar
 
 from statestore.checksums.checksum import digest_of
 from statestore.config import RocksConfig, TaskSpec
@@ -37,7 +36,6 @@ from statestore.snapshots.repository import Repository
 from statestore.snapshots.restore import restore_snapshot
 from statestore.timetravel.commit_history import BEGIN, CommitHistory
 
-T = TypeVar("T")
 _FOREVER_MS = 1 << 62
 
 
@@ -182,7 +180,7 @@ class TaskVersions:
 
         return self._first_of(batch, is_complete)
 
-    def _first_of(self, batch: int, use: Callable[[StartingPoint], T]) -> T:
+    def _first_of[T](self, batch: int, use: Callable[[StartingPoint], T]) -> T:
         bases, refused = self.bases(batch)
         for base in bases:
             try:

@@ -10,14 +10,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 from statestore.errors import RollforwardError, Unavailable
 from statestore.spaces.base import Backend, Changes
 from statestore.store import Entry, Isolation
-
-T = TypeVar("T", bound="Transaction")
-P = ParamSpec("P")
 
 
 def owns(store: str, space: str) -> bool:
@@ -25,7 +22,9 @@ def owns(store: str, space: str) -> bool:
     return space == store or space.startswith(store + ".")
 
 
-def noting_failure(write: Callable[Concatenate[T, P], None]) -> Callable[Concatenate[T, P], None]:
+def noting_failure[T: "Transaction", **P](
+    write: Callable[Concatenate[T, P], None],
+) -> Callable[Concatenate[T, P], None]:
     """Decorate a write method so that an error marks the transaction as failed."""
 
     @wraps(write)

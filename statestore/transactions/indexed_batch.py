@@ -8,7 +8,6 @@ leaves at worst an empty column family.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from statestore.columnar.columns import SortedEntries
 from statestore.failpoints import reach
@@ -18,8 +17,6 @@ from statestore.transactions.base import Transaction
 from statestore.transactions.range_tombstones import EVERYTHING
 from statestore.transactions.write_buffer import WriteBuffer, merge
 
-Copied = TypeVar("Copied")
-Read = TypeVar("Read")
 # CPython's memory overhead per entry: two bytes objects and a dict slot. Measured, and rounded up.
 ENTRY_OVERHEAD_BYTES = 200
 # The same for entries in Arrow columns: their offsets, and the indexes that sort them.
@@ -126,10 +123,11 @@ class IndexedBatchTransaction(Transaction):
         overlay = self.overlays.get(space)
         if not overlay or isolation is Isolation.READ_COMMITTED:
             return self.base.scan(space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse)
-        (changes, deleted), base = self._read_consistently(
+        buffered, base = self._read_consistently(
             lambda: overlay.slice(lower, upper, upper_inclusive=upper_inclusive, reverse=reverse),
             lambda: self.base.scan(space, lower=lower, upper=upper, upper_inclusive=upper_inclusive, reverse=reverse),
         )
+        changes, deleted = buffered
         return merge(base, changes, deleted, reverse=reverse) if changes or deleted else base
 
     def short_scan(
@@ -138,12 +136,14 @@ class IndexedBatchTransaction(Transaction):
         overlay = self.overlays.get(space)
         if not overlay or isolation is Isolation.READ_COMMITTED:
             return self.base.short_scan(space, lower, upper)
-        (changes, deleted), base = self._read_consistently(
+        buffered, base = self._read_consistently(
             lambda: overlay.slice(lower, upper), lambda: self.base.short_scan(space, lower, upper)
         )
-        return None if base is None else list(merge(iter(base), changes, deleted))
+        return None if base is None else list(merge(iter(base), *buffered))
 
-    def _read_consistently(self, copy: Callable[[], Copied], read: Callable[[], Read]) -> tuple[Copied, Read]:
+    def _read_consistently[Copied, Read](
+        self, copy: Callable[[], Copied], read: Callable[[], Read]
+    ) -> tuple[Copied, Read]:
         """Copy from the write buffer and read from the backend, consistently with each other.
 
         The buffer is copied first. A concurrent commit then shows a change in both, which the merge deduplicates, and

@@ -28,7 +28,6 @@ import shutil
 import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pyarrow.compute as pc
 
@@ -45,7 +44,6 @@ from statestore.transactions.commit_marker import CommitFile, Metadata
 from statestore.transactions.range_tombstones import EVERYTHING, RangeTombstones
 from statestore.transactions.write_buffer import merge
 
-T = TypeVar("T")
 COPY_BYTES_MAX = 4 * 1024 * 1024
 _RANGES = ".ranges"
 _COMMIT = b"commit"
@@ -141,7 +139,7 @@ class SecondaryStoreTransaction(Transaction):
 
     # Reading.
 
-    def _read_consistently(self, read: Callable[[Database | View], T]) -> T:
+    def _read_consistently[T](self, read: Callable[[Database | View], T]) -> T:
         """Run `read` on the committed database, and retry it if a concurrent commit switched versions meanwhile."""
         while True:
             generation = self._generation

@@ -160,7 +160,7 @@ class WriteBuffer:
 
 
 def _ascending(changes: ChangeColumns | SortedEntries) -> bool:
-    return isinstance(changes, SortedEntries) or all(map(lt, changes.keys, islice(changes.keys, 1, None)))
+    return isinstance(changes, SortedEntries) or all(map(lt, changes.keys, islice(changes.keys, 1, None), strict=False))
 
 
 def merge(

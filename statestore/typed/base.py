@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 from contextlib import AbstractContextManager
-from typing import Generic, TypeVar
 
 import structlog
 
@@ -14,10 +13,6 @@ from statestore.position import Position
 from statestore.store import Isolation, StateStore
 from statestore.typed.serdes import Serde
 
-K = TypeVar("K")
-V = TypeVar("V")
-S = TypeVar("S", bound=Kind)
-
 log = structlog.get_logger()
 
 INVERTED_RANGE = (
@@ -26,7 +21,7 @@ INVERTED_RANGE = (
 )
 
 
-class TypedStore(StateStore, Generic[S, K, V]):
+class TypedStore[S: Kind, K, V](StateStore):
     """The base class of the stores that builders return. It adds serdes and metrics to the byte store `store`.
 
     It has the methods of `StateStore`; a `StreamTask` calls those for you. A key of None raises `TypeError`, and a

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from statestore.iterator import StoreIterator
 from statestore.kinds.base import Kind
@@ -13,15 +13,12 @@ from statestore.store import Isolation, KeyValueStore
 from statestore.typed.base import TypedStore
 from statestore.typed.serdes import Serde, ValueAndTimestamp, timestamped, without_time
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 
 class _KeyValueKind(Kind, KeyValueStore):
     """For type checking only: a built-in state store (`Kind`) that also has the `KeyValueStore` interface."""
 
 
-class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
+class TypedKeyValueStore[K, V](TypedStore[Any, K, V]):
     """A key-value store, sorted by the bytes of the keys. Ranges include both bounds; a bound of None is open."""
 
     store: _KeyValueKind
@@ -106,7 +103,7 @@ class TypedKeyValueStore(TypedStore[Any, K, V], Generic[K, V]):
         return entries.map(lambda key, value: (read_key(key), read_value(value)))
 
 
-class TypedTimestampedKeyValueStore(TypedKeyValueStore[K, ValueAndTimestamp[V]], Generic[K, V]):
+class TypedTimestampedKeyValueStore[K, V](TypedKeyValueStore[K, ValueAndTimestamp[V]]):
     """A `TypedKeyValueStore` whose values are `ValueAndTimestamp`."""
 
     def __init__(self, store: KeyValue, keys: Serde[K], values: Serde[V]) -> None:

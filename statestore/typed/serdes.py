@@ -10,16 +10,14 @@ import json
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from statestore.errors import InvalidInput
 from statestore.layouts.timestamped import UNKNOWN, pack, unpack
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class Serde(Generic[T]):
+class Serde[T]:
     """Converts values to bytes and back. None is never converted. `name` appears in errors."""
 
     name: str
@@ -85,14 +83,14 @@ JSON: Serde[Any] = Serde("json", lambda value: json.dumps(value, separators=(","
 
 
 @dataclass(frozen=True)
-class ValueAndTimestamp(Generic[T]):
+class ValueAndTimestamp[T]:
     """A value and its timestamp; -1 means that the timestamp is unknown."""
 
     value: T
     timestamp_ms: int
 
 
-def timestamped(serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
+def timestamped[T](serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
     """A serde that writes an 8-byte timestamp before the value. A value that serializes to None is a delete."""
 
     def encode(value: ValueAndTimestamp[T]) -> bytes | None:
@@ -106,7 +104,7 @@ def timestamped(serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
     return Serde(f"timestamped {serde.name}", encode, decode)
 
 
-def without_time(serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
+def without_time[T](serde: Serde[T]) -> Serde[ValueAndTimestamp[T]]:
     """A serde that stores only the value. The timestamp is dropped, and reads back as -1."""
     return Serde(
         f"{serde.name} without time",

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from statestore.iterator import StoreIterator
 from statestore.kinds.session import SessionStore
 from statestore.store import Isolation
 from statestore.typed.base import TypedStore
 from statestore.windows import Windowed
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 _UNCOMMITTED = Isolation.READ_UNCOMMITTED
 
 
-class TypedSessionStore(TypedStore[SessionStore, K, V], Generic[K, V]):
+class TypedSessionStore[K, V](TypedStore[SessionStore, K, V]):
     """A store of values by key, session start and session end. Ranges include both bounds; a key bound of None is open.
 
     Sessions that ended before the retention are not returned.

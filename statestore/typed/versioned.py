@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 
 from statestore.kinds.versioned import ResultOrder, Versioned
 from statestore.layouts.timelines import VersionedRecord
 from statestore.store import Isolation
 from statestore.typed.base import TypedStore
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 _UNCOMMITTED = Isolation.READ_UNCOMMITTED
 
 
-class TypedVersionedStore(TypedStore[Versioned, K, V], Generic[K, V]):
+class TypedVersionedStore[K, V](TypedStore[Versioned, K, V]):
     """A store of value histories. A version is valid from its timestamp until the timestamp of the next one."""
 
     def put(self, key: K, value: V | None, timestamp_ms: int) -> int | None:

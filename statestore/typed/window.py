@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from statestore.iterator import StoreIterator
 from statestore.kinds.timestamped_window import TimestampedWindowStore
 from statestore.kinds.window import WindowStore
@@ -12,13 +10,10 @@ from statestore.typed.base import TypedStore
 from statestore.typed.serdes import Serde, ValueAndTimestamp, timestamped, without_time
 from statestore.windows import Windowed
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 _UNCOMMITTED = Isolation.READ_UNCOMMITTED
 
 
-class TypedWindowStore(TypedStore[WindowStore, K, V], Generic[K, V]):
+class TypedWindowStore[K, V](TypedStore[WindowStore, K, V]):
     """A store of values by key and window start. Ranges include both bounds; a key bound of None is open.
 
     Windows that are older than the retention are not returned.
@@ -100,7 +95,7 @@ class TypedWindowStore(TypedStore[WindowStore, K, V], Generic[K, V]):
         return windows.map(lambda at, value: (Windowed(read_key(at.key), *at[1:]), read_value(value)))
 
 
-class TypedTimestampedWindowStore(TypedWindowStore[K, ValueAndTimestamp[V]], Generic[K, V]):
+class TypedTimestampedWindowStore[K, V](TypedWindowStore[K, ValueAndTimestamp[V]]):
     """A `TypedWindowStore` whose values are `ValueAndTimestamp`."""
 
     def __init__(self, store: WindowStore, keys: Serde[K], values: Serde[V]) -> None:

@@ -65,7 +65,7 @@ def allocated_bytes(root: int, field: str = "Pss_Anon") -> dict[int, int]:
     for process in processes(root):
         try:
             rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         # The file of a process that is ending may be empty.
         sizes = (int(line.split()[1]) for line in rollup.splitlines() if line.startswith(f"{field}:"))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -36,7 +36,7 @@ class Model(Protocol):
         """Raises `WrongResult` unless the output is right."""
 
 
-Expected: TypeAlias = Rows | Model
+type Expected = Rows | Model
 
 
 @dataclass(frozen=True)

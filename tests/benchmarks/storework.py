@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -42,7 +42,6 @@ GET_SHARE, WINDOW_SHARE, RESTORE_SHARE = 5, 10, 5
 WINDOWS = 10
 _DIGITS = 16
 _TENS = 10 ** np.arange(_DIGITS - 1, -1, -1, dtype=np.int64)
-T = TypeVar("T")
 
 
 class Meter:
@@ -59,7 +58,7 @@ class Meter:
             time.monotonic() - self._wall - self._apart_wall,
         )
 
-    def apart(self, made: Iterator[T]) -> Iterator[T]:
+    def apart[T](self, made: Iterator[T]) -> Iterator[T]:
         """Yield the items without counting the time that this thread takes to generate them."""
         while True:
             cpu, wall = time.thread_time(), time.monotonic()

@@ -147,7 +147,7 @@ def members(session: int) -> list[str]:
         try:
             if os.getsid(process.pid) == session and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(f"{process.pid} {' '.join(process.cmdline())[:120]}")
-        except (psutil.NoSuchProcess, ProcessLookupError, PermissionError):
+        except psutil.NoSuchProcess, ProcessLookupError, PermissionError:
             continue
     return found
 

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
 
-T = TypeVar("T")
-
-
-def present(found: T | None) -> T:
+def present[T](found: T | None) -> T:
     """Return the value, or fail the test if it is None."""
     assert found is not None
     return found

@@ -5,9 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Literal, TypeVar
+from typing import Literal
 
-Answer = TypeVar("Answer")
 EVERY_S = 0.05
 
 
@@ -32,7 +31,7 @@ class TooLate(TimeoutError):
     """Something did not happen in time."""
 
 
-def await_(
+def await_[Answer](
     what: str,
     found: Callable[[], Answer | Literal[False] | None],
     timeout_s: float = 120,

@@ -81,7 +81,7 @@ def why_unreadable(frame: DataFrame, output_mode: str, copy: StateCopy) -> str:
         then, now = _operators(session, stored, copy.index.batch), _operators(session, trial, 0)
     if len(then) != len(now):
         return f"it had {len(then)} stateful operators then, and the code that will replay has {len(now)}"
-    return next(filter(None, map(_difference, then, now)), "")
+    return next(filter(None, map(_difference, then, now, strict=False)), "")
 
 
 def _operators(session: SparkSession, checkpoint: Path, batch: int) -> list[_Operator]:

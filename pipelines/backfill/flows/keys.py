@@ -102,7 +102,7 @@ class FlowKeys:
             return self._times
         try:
             return self._widened.get(repr(list(self._codec.read(family[_LENGTH:]))), self._times)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             return self._times
 
     def _decoded(self, keys: pa.BinaryArray) -> Iterator[dict[str, Any]]:
@@ -138,7 +138,7 @@ class FlowKeys:
             return key if _number(key[-_BOUND:]) in self._times else None
         try:
             columns = dict(zip(self._columns, self._codec.read(key), strict=True))
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             # Another producer wrote it.
             return None
         return key if self._holds(columns) else None

@@ -78,7 +78,7 @@ def _only_write(frame: DataFrame, function: object) -> Write | None:
     try:
         with capture.capturing(session, writes.append):
             eval(code, function.__globals__, {**inspect.getclosurevars(function).nonlocals, **empty})
-    except (NameError, LookupError, AttributeError, ValueError):
+    except NameError, LookupError, AttributeError, ValueError:
         # The script sets a variable only after it has started the query.
         return None
     return writes[0] if len(writes) == 1 else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pipelines.plan.backfills import FUNCTION
 from pipelines.plan.destinations import parse_destination
@@ -12,8 +12,6 @@ from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.deployment.declared_tables import READS, WRITES
 from pipelines.scripts.deployment.definition import QueryRecord, Request, Script
 from statestore.errors import InvalidInput
-
-T = TypeVar("T")
 
 
 def upsert_keys(idempotent: Sequence[str]) -> dict[str, tuple[str, ...]]:
@@ -45,7 +43,7 @@ def with_declarations(request: Request, idempotent: Sequence[str] | None, into: 
     return request if into is None else replace(request, destinations=destinations)
 
 
-def by_query(declared: Mapping[str, T], queries: Iterable[QueryRecord]) -> dict[str, T]:
+def by_query[T](declared: Mapping[str, T], queries: Iterable[QueryRecord]) -> dict[str, T]:
     """What is declared, by each query's name in the pipeline. Raises `InvalidInput` if its two names have different values."""
     names = {query.name: query.query_name for query in queries}
     found: dict[str, T] = {}

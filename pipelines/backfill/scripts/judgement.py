@@ -109,7 +109,7 @@ def _plain_function(function: object) -> FunctionType | None:
 def _tree_of(function: FunctionType) -> ast.AST | None:
     try:
         return ast.parse(textwrap.dedent(inspect.getsource(function.__code__)))
-    except (OSError, SyntaxError, TokenError):
+    except OSError, SyntaxError, TokenError:
         # A lambda's lines need not be a statement.
         return None
 

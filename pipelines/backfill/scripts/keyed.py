@@ -63,7 +63,7 @@ class Keyed:
             if not isinstance(found, str):
                 return int(epoch_seconds(pa.array([int(found)], pa.int64()))[0])
             time = datetime.fromisoformat(found)
-        except (ValueError, LookupError, TypeError, OverflowError):
+        except ValueError, LookupError, TypeError, OverflowError:
             return NO_TIME
         return int(time.replace(tzinfo=time.tzinfo or UTC).timestamp())
 

@@ -74,7 +74,7 @@ class GroupResults(KeyedResults, Scope):
     def add(self, rows: pa.RecordBatch) -> None:
         super().add(rows)
         if self._may_share and self._is_first_pass:
-            entries = map(_entry, rows["key"].to_pylist(), rows["value"].to_pylist())
+            entries = map(_entry, rows["key"].to_pylist(), rows["value"].to_pylist(), strict=False)
             self._database.write({_FIRST_PASS: [(each, b"1") for each in entries]})
 
     def end_first_pass(self) -> None:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import make_url
 
@@ -24,7 +24,6 @@ from statestore.runtime.timeouts import call_with_timeout
 from statestore.server import protocol
 from statestore.server.client_pool import IN_PROCESS
 
-Answer = TypeVar("Answer")
 # A batch or a backlog of more offsets is faster with store servers, which use several cores.
 LIGHT_OFFSETS = 100_000
 # Larger stores take long to open in one process, and their reads wait for the disk. A longer changelog needs a restore.
@@ -86,7 +85,7 @@ class EmbeddedServer:
         """0 after `close`, and None before."""
         return None if self.address in IN_PROCESS else 0
 
-    def ask(self, question: Callable[[], Answer]) -> Answer:
+    def ask[Answer](self, question: Callable[[], Answer]) -> Answer:
         """Make a blocking call to the server."""
         return question()
 

@@ -10,7 +10,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -23,12 +23,11 @@ from statestore.server.client import StoreClient
 
 log = structlog.get_logger()
 LOST = -1
-Answer = TypeVar("Answer")
 # A thread is started only when none is idle, so no call waits for another.
 _CALLS = ThreadPoolExecutor(max_workers=2**16, thread_name_prefix="server-call")
 
 
-def in_parallel(calls: Sequence[Callable[[], Answer]]) -> list[Answer]:
+def in_parallel[Answer](calls: Sequence[Callable[[], Answer]]) -> list[Answer]:
     """Make calls to several servers at once, and return their results in order.
 
     An error is raised only when all calls have ended. `Fenced` takes precedence.
@@ -65,7 +64,7 @@ class LocalServer:
         except subprocess.TimeoutExpired:
             return None
 
-    def ask(self, question: Callable[[], Answer]) -> Answer:
+    def ask[Answer](self, question: Callable[[], Answer]) -> Answer:
         """Make a blocking call to the server. `abandon` interrupts it by killing the process."""
         return question()
 
@@ -129,7 +128,7 @@ class RemoteServer:
         names, self.open_tasks = self.open_tasks, frozenset()
         return names
 
-    def ask(self, question: Callable[[], Answer]) -> Answer:
+    def ask[Answer](self, question: Callable[[], Answer]) -> Answer:
         """Make a blocking call to the server. Raises `Unavailable` if it is lost, or as soon as it is.
 
         A call to a frozen or partitioned machine may never return, so it runs in a thread that can be abandoned. It is

@@ -28,7 +28,7 @@ from pipelines.config.settings import Settings
 from pipelines.driver.servers import placement
 from pipelines.driver.servers.assignments import Assignment, Assignments
 from pipelines.driver.servers.embedded import EmbeddedServer, may_block_database
-from pipelines.driver.servers.handle import Answer, RemoteServer, Server, in_parallel
+from pipelines.driver.servers.handle import RemoteServer, Server, in_parallel
 from pipelines.driver.servers.local_servers import LocalServers
 from pipelines.driver.servers.pool import ServerPool
 from pipelines.driver.servers.rebalancer import Rebalancer
@@ -422,7 +422,7 @@ class StoreServers:
                 groups.setdefault(task.opened_on, []).append(task)
         return groups
 
-    def at(self, address: str, work: Callable[[], Answer]) -> Answer:
+    def at[Answer](self, address: str, work: Callable[[], Answer]) -> Answer:
         """Run `work`, which calls the server at this address. Raises `Unavailable` as soon as that server is lost."""
         for server in self._servers:
             if server is not None and server.address == address:

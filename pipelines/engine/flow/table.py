@@ -149,7 +149,9 @@ class StoredFlowTable:
         for rows in batches:
             for staged in self._executor.staged(rows, Batch(self._plan.topics, (), BatchTime(now_ms()))):
                 written = staged.filter(pc.not_equal(staged["emit"], EMIT_NOTHING))
-                yield from map(ResultRecord, *(written[name].to_pylist() for name in ("key", "value", "time_ms")))
+                yield from map(
+                    ResultRecord, *(written[name].to_pylist() for name in ("key", "value", "time_ms")), strict=False
+                )
 
     def group_keys(self, keys: Sequence[Sequence[Any]]) -> pa.BinaryArray:
         """The keys under which an aggregation stores and routes groups, given the values of the result's key columns."""

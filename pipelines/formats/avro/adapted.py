@@ -133,7 +133,7 @@ class _Adapter:
         try:
             datum = _datum(schema, field["type"], field[DEFAULT])
             fastavro.schemaless_writer(body, schema.record, {"value": datum})
-        except (ValueError, TypeError, AttributeError, KeyError, OverflowError):
+        except ValueError, TypeError, AttributeError, KeyError, OverflowError:
             return None
         found: Any = fastavro.schemaless_reader(io.BytesIO(body.getvalue()), adapted(schema, type_).record, None)
         return found["value"]

@@ -140,7 +140,7 @@ class BlockReader:
             type_ = self._tree.nodes[children[name]].type
             try:
                 self._constant(fitted(default, type_), children[name])
-            except (ValueError, ArithmeticError):
+            except ValueError, ArithmeticError:
                 self._emit(scanner.UNSURE)
 
     def _constant(self, value: Any, node: int) -> None:

@@ -95,7 +95,7 @@ class Envelopes:
                 return None
             header, shape = text[: after.end()].encode(), embedded_shape(schema)
             exact_json(header + b"0}")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         unwraps = self._names_payload(shape)
         shape = shape if unwraps else Shape(RECORD, parts={"payload": shape})

@@ -126,6 +126,6 @@ class _Cells(JsonCells):
             try:
                 if text is not None:
                     found[at] = fitted(decimal_of_text(text, shape) if quoted else exact_json(text.encode()), type_)
-            except (ValueError, ArithmeticError):
+            except ValueError, ArithmeticError:
                 found[at], bad[at] = None, True
         return pa.array(found, kind), bad

@@ -104,7 +104,7 @@ class MessageReader:
         try:
             canonical = _canonical(self._outer.FromString(given))
             columns = self._columns(self._handler.list_to_record_batch([canonical]))
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             return None
         return columns, np.empty(0, np.int64) if canonical == given else self._wire_types.mismatches(raws)
 

@@ -86,7 +86,7 @@ def _parsed(text: str, imports: dict[str, Any]) -> Any:
     """Parse a schema from the registry, which is either a descriptor in base64 or source text."""
     try:
         return File.FromString(base64.b64decode(text, validate=True))
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         pass
     from grpc_tools import protoc
 

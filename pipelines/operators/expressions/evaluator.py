@@ -88,7 +88,7 @@ def tried(node: Node, operands: list[Values], no_rows: pa.RecordBatch) -> Values
             found = _evaluated(node, [first, *operands[1:]], no_rows, 0)
             return found if isinstance(found, pa.Scalar) else found[0]
         return _evaluated(node, operands, no_rows, 0)
-    except (Unsupported, pa.ArrowNotImplementedError, pa.ArrowInvalid, pa.ArrowTypeError):
+    except Unsupported, pa.ArrowNotImplementedError, pa.ArrowInvalid, pa.ArrowTypeError:
         raise Unsupported(_described(node, operands)) from None
 
 

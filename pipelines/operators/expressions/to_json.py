@@ -47,7 +47,7 @@ class ToJson:
         nulls = values.is_null() if values.null_count else None
         items, ends = (values, None) if type_.kind == "struct" else elements(values)
         children = [items] if type_.kind == "array" else items.flatten()
-        parts, masks = zip(*map(self._prepared, children, type_.inner), strict=True)
+        parts, masks = zip(*map(self._prepared, children, type_.inner, strict=False), strict=True)
         failed = np.logical_or.reduce(masks)
         if ends is None:
             return pa.StructArray.from_arrays(parts, names=type_.names, mask=nulls), failed

@@ -6,12 +6,12 @@ raises `Unsupported` from its arguments' types and constants alone, so a run ove
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-Values: TypeAlias = pa.Array | pa.Scalar
+type Values = pa.Array | pa.Scalar
 
 
 class Unsupported(Exception):

@@ -224,7 +224,7 @@ class _Run:
     def _calls(self, keys: list[Any], rows: pa.RecordBatch, bounds: list[int]) -> Iterator[tuple[bytes, Any, Any]]:
         """Return the arguments of the processor call for each key: the encoded key, the key, and its rows."""
         slices = self._spec.form.slices(rows)
-        return zip(self._wave.groups, keys, map(slices, bounds[:-1], bounds[1:]), strict=True)
+        return zip(self._wave.groups, keys, map(slices, bounds[:-1], bounds[1:], strict=False), strict=True)
 
     def _keys(self, columns: Sequence[pa.Array]) -> list[tuple[Any, ...]]:
         return self._spec.form.keys(self._spec.form.typed(columns, self._spec.key))
@@ -249,7 +249,7 @@ class _Run:
         watched = WatchedCode(self._spec.name)
         try:
             yield
-        except (MemoryError, ImportError):
+        except MemoryError, ImportError:
             raise
         except Exception as error:
             if self._wave.failure is not None:

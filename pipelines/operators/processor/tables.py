@@ -7,7 +7,6 @@ the bytes that identify a list or map element. No encoded grouping key is a pref
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -15,7 +14,6 @@ from pipelines.operators.stores import Store
 
 # A group with more entries than this is read on its own, and only as far as it is used.
 PAGE = 128
-_T = TypeVar("_T")
 
 
 class Wave:
@@ -47,7 +45,7 @@ class Wave:
             raise RuntimeError("state and timers belong to a key; use them in the processor's handle methods only")
         return self.group
 
-    def read(self, read: Callable[[], _T]) -> _T:
+    def read[T](self, read: Callable[[], T]) -> T:
         """Call `read`, and record any error in `failure` before it propagates."""
         try:
             return read()

@@ -48,7 +48,7 @@ class TupleCodec:
             values = [values.get(name) for name in self._names]
         if len(values) != len(self._names):
             raise ValueError(f"the state has the fields {', '.join(self._names)}, but got {len(values)} values")
-        return b"".join(map(_field, self._encoders, values))
+        return b"".join(map(_field, self._encoders, values, strict=False))
 
     def decode(self, raw: bytes) -> tuple[Any, ...]:
         """Decode a state value's bytes into a tuple. A nested struct becomes a `Row`."""

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TypeVar
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
@@ -53,7 +52,6 @@ from statestore.snapshots.points import RestorePoint
 
 log = structlog.get_logger()
 _WAIT_S = 10.0
-_Found = TypeVar("_Found")
 
 
 class CheckpointUnusable(InvalidInput):
@@ -330,7 +328,7 @@ class LostCheckpoints:
 
         return self._read("the restore points", record.name, newest)
 
-    def _read(self, what: str, query: str, read: Callable[[], _Found]) -> _Found | None:
+    def _read[Found](self, what: str, query: str, read: Callable[[], Found]) -> Found | None:
         """The result of `read`; None if it fails or hangs, which must not keep a query from starting or ending."""
         try:
             return run_in_background(f"checkpoint-{query}", read).result(_WAIT_S)

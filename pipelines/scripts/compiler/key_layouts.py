@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import TypeVar
 
 import pyarrow.compute as pc
 
@@ -24,7 +23,6 @@ from statestore.errors import InvalidInput, InvariantBroken
 from statestore.layouts import timestamped
 from statestore.layouts.named import prefix_end, store_prefix
 
-_Layout = TypeVar("_Layout")
 # A task, the name of one of its stores, and a key of that store.
 _Key = tuple[OldTask, str, bytes]
 _KEYS_READ_MAX = 100_000
@@ -76,13 +74,13 @@ def grouping_fields(stage: Stage, processor: str, old: Sequence[OldTask]) -> int
     return _only_fitting(stage, range(1, len(_field_ends(first[2]))), group, chain([first], keys), hint)
 
 
-def _only_fitting(
+def _only_fitting[Layout](
     stage: Stage,
-    layouts: Sequence[_Layout],
-    group: Callable[[_Layout, str, bytes], bytes | None],
+    layouts: Sequence[Layout],
+    group: Callable[[Layout, str, bytes], bytes | None],
     keys: Iterable[_Key],
     hint: str,
-) -> _Layout:
+) -> Layout:
     """The one layout that fits the keys, or any if there are no keys. `group` gives a key's hashed part, if it fits."""
     has_keys = False
     for task, store, key in islice(keys, _KEYS_READ_MAX):

@@ -122,7 +122,7 @@ def _by_partition(option: str, options: Mapping[str, str], topic: str, numbers: 
     try:
         given = json.loads(options[option.lower()])[topic]
         values = {number: int(given[number]) for number in numbers}
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         values = None
     if values is None or min(values.values()) < EARLIEST_OFFSET:
         example = json.dumps({topic: dict.fromkeys(numbers[:3], 0)})

@@ -241,7 +241,7 @@ def _data_files(package: Path) -> dict[str, bytes]:
 def _imports(source: bytes) -> Iterator[str]:
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         # Python reports it, with its place, if the file is ever imported.
         return
     for node in ast.walk(tree):

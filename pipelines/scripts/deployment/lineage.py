@@ -174,6 +174,6 @@ def _may_read(record: QueryRecord, topic: str) -> bool:
             or (kind == SourceKind.ASSIGN and topic in json.loads(value))
             for kind, value in record.sources
         )
-    except (re.error, ValueError):
+    except re.error, ValueError:
         # The syntax is one that only Java knows.
         return True

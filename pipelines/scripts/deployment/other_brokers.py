@@ -47,6 +47,6 @@ def _accepts(address: tuple[str, str]) -> bool:
     host, port = address
     try:
         socket.create_connection((host.strip("[]"), int(port)), _CONNECT_TIMEOUT_S).close()
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
     return True

@@ -58,7 +58,7 @@ def load(settings: Settings, pipeline: str, code: str) -> dict[str, str] | None:
         return dict(json.loads(_cipher(settings).decrypt(nonce, sealed, body[:1] + name.encode())))
     except ObjectMissing:
         return None
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         hint = "use the variables_key of the deploy, or repeat the deploy with this one"
         raise WrongKey("the script's stored variables cannot be decrypted", pipeline=pipeline, hint=hint) from None
 

@@ -66,7 +66,7 @@ def decode(settings: Settings, pipeline: str, text: str) -> bytes:
         )
     try:
         return AESGCM(key).decrypt(body[:_NONCE_BYTES], body[_NONCE_BYTES:], header)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise DataCorrupted("the stored code is damaged", pipeline=pipeline, hint="restore the metastore") from None
 
 

@@ -156,7 +156,7 @@ def _computes_names(source: bytes) -> bool:
     """Whether the code uses the environment other than by a literal name."""
     try:
         nodes = list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     uses = literal = 0
     for node in nodes:

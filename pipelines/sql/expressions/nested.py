@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from pipelines.plan.types import BOOLEAN, INT, STRING, SqlType, alike, array_of, map_of
 from pipelines.sql.codes import Code
@@ -22,7 +22,6 @@ from pipelines.sql.type_names import duplicate_field
 if TYPE_CHECKING:
     from pipelines.sql.expressions.compiler import Expressions
 
-_Made = TypeVar("_Made")
 _INDEX_MAX = 2**31 - 1
 LAMBDAS = ("TRANSFORM", "FILTER", "REDUCE")
 
@@ -229,13 +228,13 @@ def _bound_body(node: Lambda, texts: list[str], types: tuple[SqlType, ...], over
     return _bound(node, texts, types, over, lambda body, expressions: expressions.value(body))
 
 
-def _bound(
+def _bound[Made](
     node: Lambda,
     texts: list[str],
     types: tuple[SqlType, ...],
     over: Expressions,
-    made: Callable[[Node, Expressions], _Made],
-) -> _Made:
+    made: Callable[[Node, Expressions], Made],
+) -> Made:
     """Compile a SQL lambda's body with the callback `made`, while its parameters stand for the Spark SQL in `texts`."""
     if len(node.names) != len(types):
         raise reject(

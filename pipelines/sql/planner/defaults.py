@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
-from typing import TypeVar
 
 from pipelines.sql.parser.nodes import Call, Number, Text
 from pipelines.sql.parser.printer import print_tree
@@ -23,8 +22,6 @@ LIMITS = {f"ksql.functions.{name.lower()}.limit": name for name in ("COLLECT_LIS
 OFFSET_RESET = "auto.offset.reset"
 PREFIX = "ksql.output.topic.name.prefix"
 WRAPPING = "ksql.persistence.wrap.single.values"
-
-_Tree = TypeVar("_Tree")
 
 
 def with_defaults(parsed: Parsed, settings: Mapping[str, str]) -> str:
@@ -78,7 +75,7 @@ def _limits(settings: Mapping[str, str]) -> dict[str, str]:
     return {name: limit for name, limit in said.items() if limit.isdecimal() and int(limit) > 0}
 
 
-def _limited(part: _Tree, limits: Mapping[str, str]) -> _Tree:
+def _limited[Tree](part: Tree, limits: Mapping[str, str]) -> Tree:
     """Copy a syntax tree, adding a size limit as second argument to one-argument calls of the functions in `limits`."""
     if isinstance(part, tuple):
         return tuple(_limited(each, limits) for each in part)  # type: ignore[return-value]

@@ -178,7 +178,7 @@ class _Source:
             return 0
         try:
             found = self._record_types(key=False)
-        except (ValueError, InvalidConfig, Unavailable):
+        except ValueError, InvalidConfig, Unavailable:
             # Listed columns need no subject. `schema_warnings` reports the error.
             return 0 if self.old is None else self.old.value_schema_id
         has_defaults = len(found) == 1 and any(each.defaults or each.is_renamed for each in found[0].shape.reachable())

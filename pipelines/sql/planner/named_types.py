@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pipelines.plan.budget import STEP, spend
 from pipelines.plan.types import BY_NAME, NESTED
@@ -19,12 +19,11 @@ from pipelines.sql.parser.types import read_type
 
 # The text of each type, by its name.
 Types = Mapping[str, str]
-_Tree = TypeVar("_Tree")
 OWN = frozenset((*BY_NAME, *NESTED, "DECIMAL"))
 
 
 @planning_budget()
-def with_types(tree: _Tree, types: Types) -> _Tree:
+def with_types[Tree](tree: Tree, types: Types) -> Tree:
     """Replace the CREATE TYPE names in a syntax tree by their definitions.
 
     Each definition takes the name's position in the SQL text, for error messages.

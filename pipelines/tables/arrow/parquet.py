@@ -192,7 +192,7 @@ def _partition_text(value: pa.Scalar) -> str | None:
     """The value as Spark casts it to a string."""
     try:
         plain = value.as_py()
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise NeedsSparkWriter("a partition value is not UTF-8, or is a date beyond the years 1 to 9999") from None
     if plain in (None, _NULL_PARTITION):
         return None
@@ -243,7 +243,7 @@ def _bounds(column: pa.ChunkedArray) -> dict[str, object] | None:
         return None
     try:
         least, most = (each.as_py() for each in pc.min_max(column).values())
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         # A time that Python cannot represent, or a string that is not UTF-8.
         return None
     if isinstance(least, str):

@@ -95,7 +95,7 @@ class Task:
                     assert values == [store.get(key) for key in keys()]
                 offsets.append(offset)
             return tuple(offsets)
-        except (TaskCorrupted, DataCorrupted, FormatUnsupported):
+        except TaskCorrupted, DataCorrupted, FormatUnsupported:
             return DAMAGED
         finally:
             task.close()

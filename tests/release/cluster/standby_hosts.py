@@ -201,7 +201,7 @@ if __name__ == "__main__":
     # The kernel ends all other processes with this one.
     try:
         Trial(Path(sys.argv[1])).run(sys.argv[2:])
-    except (Exception, KeyboardInterrupt):
+    except Exception, KeyboardInterrupt:
         traceback.print_exc()
         os._exit(1)
     os._exit(0)

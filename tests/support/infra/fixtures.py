@@ -23,7 +23,7 @@ def marked_below(folder: Path) -> list[int]:
             mark = process.environ().get(MARK, "")
             if mark.startswith(f"{folder.resolve()}/") and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process.pid)
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             continue
     return found
 

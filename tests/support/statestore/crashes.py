@@ -34,7 +34,7 @@ def copy_live_folder(folder: Path, copy: Path) -> None:
             shutil.copytree(folder, copy)
             if before == _sizes(folder) == _sizes(copy):
                 return
-        except (FileNotFoundError, shutil.Error):
+        except FileNotFoundError, shutil.Error:
             continue
 
 

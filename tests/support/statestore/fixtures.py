@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -21,7 +21,6 @@ from tests.support.task import TaskWorld, keys_of
 
 # Two keys of task 0, the only task.
 ONE, TWO = keys_of(0, 1, 2)
-K = TypeVar("K", bound=Kind)
 
 
 @dataclass(frozen=True)
@@ -85,7 +84,7 @@ class TaskUnderTest:
             copy_bytes_max=self.setup.copy_bytes_max,
         )
 
-    def open(self, store: K) -> K:
+    def open[K: Kind](self, store: K) -> K:
         """Open a store in this task."""
         store.init(self.stores)
         return store
@@ -94,7 +93,7 @@ class TaskUnderTest:
         """Set the input record that the following writes come from."""
         self.stores.record = RecordContext(topic, partition, offset, time_ms)
 
-    def restart(self, store: K, *, wipe: bool = False) -> K:
+    def restart[K: Kind](self, store: K, *, wipe: bool = False) -> K:
         """Close the task, discarding uncommitted writes, and open a new instance of the same store in a new task."""
         self.stores.close()
         self.stores = self._opened()

@@ -33,7 +33,7 @@ def upgrade() -> None:
     for name, body in connection.execute(sa.text("SELECT name, body FROM definitions WHERE kind = 'pipeline'")).all():
         try:
             deployment = {"pipeline": name, "deployed_at": float(json.loads(body)["deployed_at"])}
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             # A damaged definition must not keep the database from opening; `rollforward drift` reports it.
             continue
         connection.execute(sa.text(_FORGET_BACKFILLS), deployment)

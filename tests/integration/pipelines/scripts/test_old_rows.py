@@ -72,7 +72,7 @@ class Counting(ChainWorld):
             second = replace(second, output=StageOutput(names.internal_topic(self.name, "q"), internal=True))
             count = replace(count, internal=True)
         stages = [replace(each, kind=SCRIPT, definition={"code": word}) for each in (first, second)]
-        runners = list(map(ProgramRunner, stages, (forward, count)))
+        runners = list(map(ProgramRunner, stages, (forward, count), strict=False))
         if self.sink:
             stages.append(delivery_stage(stages[-1]))
             runners.append(DeliveryRunner(stages[-1], self.sink))

@@ -255,7 +255,7 @@ def with_cache(service, error):
     def lookup(word):
         try:
             return word.upper() if word.startswith("cached") else service(word)
-        except (PermissionError, ValueError):
+        except PermissionError, ValueError:
             raise error("503") from None
 
     return lookup

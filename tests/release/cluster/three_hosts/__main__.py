@@ -176,7 +176,7 @@ def run(folder, numbers):
     trial = Trial(Site(folder))
     try:
         trial.run(numbers)
-    except (Exception, KeyboardInterrupt):
+    except Exception, KeyboardInterrupt:
         trial.problems.append(traceback.format_exc())
     if trial.problems:
         print(trial.site.logs(), *trial.problems, sep="\n")

@@ -109,7 +109,7 @@ class Client:
         def answers() -> list[requests.Response]:
             try:
                 found = self._server.post(text, key=key)
-            except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
+            except requests.ConnectionError, requests.exceptions.ChunkedEncodingError:
                 # The second is a kill between the response's headers and its body.
                 return []
             self.last = found.text

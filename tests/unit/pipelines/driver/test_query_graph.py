@@ -159,7 +159,7 @@ def order_of_latest(*statements, tasks=2):
 )
 def test_offsets_order_a_key_only_if_one_task_wrote_it_in_every_layer(select, order, copies):
     names = [*"ab"[:copies], "u"]
-    assert order is order_of_latest(create("STREAM", names[0], select), *map(copy, names[1:], names))
+    assert order is order_of_latest(create("STREAM", names[0], select), *map(copy, names[1:], names, strict=False))
 
 
 def test_a_copy_of_merged_streams_is_sorted_by_time():

@@ -137,7 +137,7 @@ class Scope:
                 found = lower(expression, self)
                 if found is not None and found.type == wire.arrow_type(wire.wire_json(kind)):
                     return found
-            except (Unsupported, jvm.Unsupported):
+            except Unsupported, jvm.Unsupported:
                 continue
         raise StaysInSpark(_described(expression, name, jvm.items(expression.children())))
 
