@@ -1,7 +1,7 @@
 # One image for agents, store servers, Spark's executors, the HTTP API and Dagster. From the repository's root:
 #   docker build --file infra/Dockerfile --tag rollforward .
 
-FROM python:3.11-slim-bookworm AS build
+FROM python:3.14-slim-trixie AS build
 WORKDIR /src
 COPY . .
 RUN python -m venv /tmp/uv && /tmp/uv/bin/pip install --no-cache-dir uv==0.14.1
@@ -9,10 +9,10 @@ RUN python -m venv /opt/rollforward \
     && /tmp/uv/bin/uv pip install --python /opt/rollforward/bin/python --no-cache --compile-bytecode \
         --constraint requirements.lock ".[cloud,kubernetes,traces]"
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 # Spark's scripts call ps. tini reaps the processes that a killed driver leaves.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends openjdk-17-jre-headless procps tini \
+    && apt-get install --yes --no-install-recommends openjdk-25-jre-headless procps tini \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 10001 --user-group --create-home rollforward \
     && install --directory --owner 10001 --group 10001 /data /var/cache/user /opt/dagster/dagster_home

@@ -11,12 +11,10 @@ runs:
   steps:
     - uses: actions/setup-python@v5
       with:
-        # The last one is the default. The environments with other versions of Spark use the first,
-        # and the client's nightly test the second.
+        # The last one is the default. The client's nightly test uses the first.
         python-version: |
-          3.13
           3.10
-          3.11
+          3.14
     - uses: actions/cache@v4
       with:
         path: ~/.cache/uv

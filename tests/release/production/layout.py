@@ -160,7 +160,6 @@ class Layout:
             'agent = "main"': f'agent = "main"\n{self.added_settings}',
             "8088": api_port,
             "8089": ports.free_port(avoid={api_port}),
-            "python3.11": f"python3.{sys.version_info.minor}",
             **{folder: f"{self.root}{folder}" for folder in ("/etc/", "/opt/", "/var/")},
             **self.secrets,
         }

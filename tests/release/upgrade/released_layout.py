@@ -13,10 +13,13 @@ from ops.actions.access import accesses
 from tests import ROOT
 from tests.release.production.layout import Layout
 from tests.release.production.traffic import Traffic
+from tests.support import conda
 from tests.support.guarded_broker import grant
 from tests.support.upgrade.installation import extract_release
 
 GUIDE = (ROOT / "docs" / "guides" / "upgrade.md").read_text()
+# No release up to 0.7.0 installs on Python 3.14.
+RELEASED_PYTHON = "python=3.11"
 
 
 class ReleasedLayout(Layout):
@@ -30,9 +33,11 @@ class ReleasedLayout(Layout):
 
     def install(self):
         """Install and configure the release. Afterwards, `$ROLLFORWARD` is the working tree's wheel."""
-        self.run(f"export ROLLFORWARD={self._release}")
+        python = conda.installed(RELEASED_PYTHON)
+        self.run(f"export ROLLFORWARD={self._release} PATH={python}:$PATH UV_PYTHON={python}/python")
         self.follow("Install")
-        self.run(f"export ROLLFORWARD={self._shell['ROLLFORWARD']} LAKE={self.lake}")
+        restored = (f"{name}={self._shell[name]}" for name in ("ROLLFORWARD", "PATH", "UV_PYTHON"))
+        self.run(f"export {' '.join(restored)} LAKE={self.lake}")
         self.follow("Configure")
         for name in ("job.py", "routes.sql"):
             shutil.copy(Path(__file__).with_name(name), self.root / "work")

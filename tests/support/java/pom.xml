@@ -8,8 +8,8 @@
 
   <properties>
     <!-- Not the release: its check needs a file that a JRE has not. -->
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.source>25</maven.compiler.source>
+    <maven.compiler.target>25</maven.compiler.target>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <!-- Where it is built; programs.py names a folder of the cache. -->
     <into>target</into>

@@ -1,6 +1,6 @@
 """Builds infra/Dockerfile with Buildah, and runs containers of it. It needs root, and no image registry.
 
-In place of the base image there is a minimal Debian 12 with Debian's Python 3.11, which debootstrap installs. It trusts
+In place of the base image there is a minimal Debian 13, which debootstrap installs, with conda-forge's Python. It trusts
 the certificates that this machine's administrator has added, so that the build can use the same package mirrors.
 """
 
@@ -12,13 +12,14 @@ from pathlib import Path
 from infra.files import FileLock
 from infra.jars import default_cache
 from tests import ROOT
+from tests.support import conda
 from tests.support.kubernetes.files import DOCKERFILE, instructions
 from tests.support.needs import require_program
 
 _ADDED_CERTIFICATES = "usr/local/share/ca-certificates"
 _BASE = """FROM scratch
 COPY . /
-RUN ln -s /usr/bin/python3 /usr/local/bin/python && update-ca-certificates
+RUN ln -s /opt/python/bin/python /usr/local/bin/python && update-ca-certificates
 ENV PATH=/usr/local/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt PIP_CERT=/etc/ssl/certs/ca-certificates.crt
 """
@@ -28,13 +29,14 @@ _PRIVATE_MOUNTS = ("unshare", "--mount", "--propagation", "private")
 
 def debian():
     """The cached root folder of the base."""
-    root = default_cache() / "tools" / "debian-bookworm"
+    root = default_cache() / "tools" / "debian-trixie"
     with FileLock(root.with_suffix(".lock"), timeout_s=1800):
         if not (root / "installed").exists():
             shutil.rmtree(root, ignore_errors=True)
-            packages = "--include=python3,python3-venv,ca-certificates,netbase,tzdata"
-            command = [require_program("debootstrap"), "--variant=minbase", packages, "bookworm", root]
+            packages = "--include=ca-certificates,netbase,tzdata"
+            command = [require_program("debootstrap"), "--variant=minbase", packages, "trixie", root]
             subprocess.run([*_PRIVATE_MOUNTS, *command], check=True)
+            shutil.copytree(conda.installed("python=3.14").parent, root / "opt" / "python", symlinks=True)
             (root / "installed").touch()
         if Path("/", _ADDED_CERTIFICATES).is_dir():
             shutil.copytree(Path("/", _ADDED_CERTIFICATES), root / _ADDED_CERTIFICATES, dirs_exist_ok=True)

@@ -8,10 +8,10 @@ from tests.support.kubernetes.buildah import Buildah
 REPOSITORY = "localhost/rollforward"
 RELEASED = "76fae6d5"
 _DERIVED = {
-    # The code of the release, with today's libraries.
+    # The code of the release, with today's Python and libraries.
     "released": """USER root
 COPY . /tmp/released
-RUN pip install --no-cache-dir --no-deps --force-reinstall /tmp/released
+RUN pip install --no-cache-dir --no-deps --ignore-requires-python --force-reinstall /tmp/released
 USER 10001:10001
 RUN python -m ops.machine.warm_up
 """,

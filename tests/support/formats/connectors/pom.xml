@@ -7,8 +7,8 @@
   <name>Writes samples.json with the serializers of Kafka Connect, Debezium, Avro and Protobuf</name>
 
   <properties>
-    <maven.compiler.source>17</maven.compiler.source>
-    <maven.compiler.target>17</maven.compiler.target>
+    <maven.compiler.source>25</maven.compiler.source>
+    <maven.compiler.target>25</maven.compiler.target>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <into>target</into>
   </properties>
