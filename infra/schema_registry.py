@@ -97,8 +97,6 @@ def _unpack(archive: Path, into: Path) -> None:
             hint = "check the Maven mirror or proxy, then repeat the command"
             raise JarsDamaged("the download differs from its pinned digest", artifact=ARTIFACT, hint=hint)
     with tarfile.open(archive) as content:
-        # Python has the filter from 3.11.4 on. Before that, the digest alone vouches for the archive.
-        content.extraction_filter = getattr(tarfile, "data_filter", None)
         content.extractall(into)
 
 

@@ -148,5 +148,5 @@ def _loop_variables(code: CodeType) -> Iterator[str]:
             is_next = True
         elif is_next and instruction.opname.startswith("STORE_"):
             is_next = False
-            # Python 3.13 fuses two instructions into one with two names.
+            # Python fuses two instructions into one with two names.
             yield instruction.argval[0] if isinstance(instruction.argval, tuple) else instruction.argval

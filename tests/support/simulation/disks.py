@@ -2,7 +2,6 @@
 
 import gc
 import shutil
-import tempfile
 import traceback
 import weakref
 from functools import wraps
@@ -92,6 +91,3 @@ def install():
         return options
 
     shutil.rmtree, database.rocks_options = rmtree, rocks_options
-    # Debian's `tempfile` takes the function from `shutil` when it is imported.
-    if hasattr(tempfile, "_rmtree"):
-        tempfile._rmtree = rmtree

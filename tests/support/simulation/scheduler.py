@@ -8,7 +8,6 @@ or blocks.
 from __future__ import annotations
 
 import concurrent.futures
-import functools
 import heapq
 import itertools
 import math
@@ -17,7 +16,6 @@ import threading
 import time
 import traceback
 from concurrent.futures import Future
-from contextlib import nullcontext
 from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
@@ -322,5 +320,3 @@ def install():
     threading.Thread.join = lambda thread, timeout=None: thread.ended.wait(timeout) and None
     threading.Thread.is_alive = lambda thread: hasattr(thread, "ended") and not thread.ended.is_set()
     concurrent.futures.ThreadPoolExecutor = Executor
-    # Python 3.11 locks a `cached_property` for all instances at once, which would tie the simulated processes together.
-    functools.RLock = nullcontext

@@ -1,14 +1,14 @@
 """Real checkpoints of Spark 3.5, each with the output of the uninterrupted run from whose middle it was copied.
 
 To write the archive again, run `python -m tests.support.spark35.checkpoints`. It installs PySpark 3.5 from PyPI into a
-temporary virtual environment. The tests read only the archive.
+temporary virtual environment with conda-forge's Python 3.11. It needs Java 17 as `JAVA_HOME`.
+The tests read only the archive.
 """
 
 import json
 import os
 import shutil
 import subprocess
-import sys
 import tarfile
 import tempfile
 from collections import Counter
@@ -17,6 +17,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from tests.support import conda
 from tests.support.pyspark_jobs import oracle
 
 HERE = Path(__file__).parent
@@ -57,8 +58,6 @@ def batches_of(case):
 def unpacked(case, folder, path=ARCHIVE):
     """Unpack a case. Returns its checkpoint, and its results per batch of input as `oracle.on_spark` gives them."""
     with tarfile.open(path) as archive:
-        # Python before 3.11.4 has no filters.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder, [each for each in archive if each.name.startswith(f"{case}/")])
     return folder / case / "checkpoint", json.loads((folder / case / "results.json").read_text())
 
@@ -108,7 +107,7 @@ def write_archive(packages, cases, path):
     with tempfile.TemporaryDirectory() as folder:
         work = Path(folder)
         python = work / "venv" / "bin" / "python"
-        subprocess.run([sys.executable, "-m", "venv", work / "venv"], check=True)
+        subprocess.run([conda.installed("python=3.11") / "python", "-m", "venv", work / "venv"], check=True)
         subprocess.run([python, "-m", "pip", "install", "--quiet", *packages], check=True)
         run_on_spark(python, work, cases)
         pack(work, cases, path)
