@@ -147,8 +147,8 @@ def _commits_each_statement(connection: Connection) -> bool:
     driver: Any = connection.connection.dbapi_connection
     try:
         return connection.dialect.detect_autocommit_setting(driver)
-    except AttributeError, NotImplementedError:
-        # For SQLAlchemy before 2.0.43, and dialects that do not report autocommit.
+    except NotImplementedError:
+        # For dialects that do not report autocommit.
         return getattr(driver, "autocommit", False) is True
 
 
