@@ -19,8 +19,8 @@ from tests.support.needs import require_program
 _ADDED_CERTIFICATES = "usr/local/share/ca-certificates"
 _BASE = """FROM scratch
 COPY . /
-RUN ln -s /opt/python/bin/python /usr/local/bin/python && update-ca-certificates
-ENV PATH=/usr/local/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
+RUN update-ca-certificates
+ENV PATH=/opt/python/bin:/usr/local/bin:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt PIP_CERT=/etc/ssl/certs/ca-certificates.crt
 """
 # Mounts end with the command's namespace, however the command ends.
