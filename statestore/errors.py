@@ -6,6 +6,7 @@ an error decides by its class and its `Fault`; the other fields are for people a
 
 from __future__ import annotations
 
+import errno
 import re
 from enum import StrEnum
 
@@ -102,6 +103,13 @@ def text_of(error: BaseException) -> str:
 def fault_of(error: BaseException) -> Fault | None:
     """The fault of this error, or of one that it quotes or was raised from. None if no dependency is at fault."""
     return fault_in(text_of(error)) or (None if error.__cause__ is None else fault_of(error.__cause__))
+
+
+def full_disk(error: BaseException) -> Unavailable | None:
+    """A full disk in the same words as the stores have, whichever write has met it. None for any other error."""
+    if not isinstance(error, OSError) or error.errno != errno.ENOSPC:
+        return None
+    return Unavailable("disk is full", error=str(error), hint="free space for the data directory and the state folder")
 
 
 def fault_in(text: str) -> Fault | None:

@@ -9,7 +9,6 @@ killed.
 
 from __future__ import annotations
 
-import errno
 import math
 import os
 import socket
@@ -62,7 +61,7 @@ from pipelines.spark.background import run_in_background, warm_up_in_background
 from pipelines.spark.cluster import Application
 from pipelines.spark.root_cause import record_of
 from pipelines.spark.session import SparkStart, start_session, start_workers
-from statestore.errors import Fault, Fenced, RollforwardError, Unavailable, fault_of, text_of
+from statestore.errors import Fault, Fenced, RollforwardError, Unavailable, fault_of, full_disk, text_of
 from statestore.kafka.admin import Admin
 from statestore.kafka.faults import kafka_error
 from statestore.runtime.aliases import forward_names
@@ -445,7 +444,7 @@ class PipelineDriver:
         if failed is not None:
             # `Fenced` takes precedence: a driver that has a successor must not be restarted.
             failed = next((each.error for each in self._drivers if isinstance(each.error, Fenced)), failed)
-            failed = _named_if_disk_full(failed)
+            failed = full_disk(failed) or failed
         self._watchdog.close()
         self._progress.close()
         if self._budget is not None:
@@ -684,10 +683,3 @@ class PipelineDriver:
 
     def _write_batch_row(self, done: BatchDone) -> None:
         self._heartbeat.report(batch_writer(self.name, self._row.deployed_at, done))
-
-
-def _named_if_disk_full(error: BaseException) -> BaseException:
-    """Report a full disk in the same words as the stores do, whichever write has met it."""
-    if not isinstance(error, OSError) or error.errno != errno.ENOSPC:
-        return error
-    return Unavailable("disk is full", error=str(error), hint="free space for the data directory and the state folder")

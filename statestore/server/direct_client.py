@@ -11,7 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from statestore.errors import RollforwardError, Unavailable
+from statestore.errors import RollforwardError, Unavailable, full_disk
 from statestore.kafka.producer import TransactionalProducer
 from statestore.runtime.timeouts import call_with_timeout
 from statestore.server import protocol
@@ -32,7 +32,7 @@ def _as_over_flight[**Arguments, Answer](call: Callable[Arguments, Answer]) -> C
         except RollforwardError as error:
             failure = protocol.from_flight(protocol.to_flight(error))
         except Exception as error:
-            failure = Unavailable("store server failed", error=f"{type(error).__name__}: {error}")
+            failure = full_disk(error) or Unavailable("store server failed", error=f"{type(error).__name__}: {error}")
         raise failure
 
     return translated

@@ -27,7 +27,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -48,7 +48,7 @@ from statestore.config import (
     TaskSpec,
     UncommittedConfig,
 )
-from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable
+from statestore.errors import EXIT_FENCED, Fenced, InvalidConfig, InvalidInput, RollforwardError, Unavailable, full_disk
 from statestore.failpoints import reach
 from statestore.forking.server import FORK_FLAG, serve_forks
 from statestore.kafka import messages
@@ -161,7 +161,7 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
     def do_exchange(self, context: Any, descriptor: Any, reader: Any, writer: Any) -> None:
         command = protocol.loads(descriptor.command)
         self._requests[command["op"]] += 1
-        try:
+        with self._flight_errors():
             task = self.task_at_epoch(command)
             if command["op"] == "read":
                 self._read(task, command, reader, writer)
@@ -170,16 +170,12 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
             else:
                 self._write(task, command, reader, writer)
                 allocator.release_after_work()
-        except RollforwardError as error:
-            raise self._flight_error(error) from error
 
     def do_action(self, context: Any, action: Any) -> Iterator[bytes]:
         command = protocol.loads(action.body) if action.body is not None and len(action.body) else {}
         self._requests[action.type] += 1
-        try:
+        with self._flight_errors():
             yield protocol.dumps(**self.act(action.type, command))
-        except RollforwardError as error:
-            raise self._flight_error(error) from error
 
     def do_get(self, context: Any, ticket: Any) -> Any:
         command = protocol.loads(ticket.ticket)
@@ -190,12 +186,21 @@ class StoreServer(flight.FlightServerBase):  # type: ignore[misc]
 
         Flight consumes this after `do_get` has returned, so errors must be converted to Flight errors here.
         """
-        try:
+        with self._flight_errors():
             task = self._task(command)
             with task.handling_corruption(in_query=True):
                 yield from self._entries(task, command)
+
+    @contextmanager
+    def _flight_errors(self) -> Iterator[None]:
+        try:
+            yield
         except RollforwardError as error:
             raise self._flight_error(error) from error
+        except OSError as error:
+            if full := full_disk(error):
+                raise self._flight_error(full) from error
+            raise
 
     def _flight_error(self, error: RollforwardError) -> flight.FlightServerError:
         # A standalone or embedded server goes on serving the newer driver, and only rejects the older driver's call.

@@ -11,6 +11,7 @@ from statestore.config import KafkaConfig, RocksConfig, ServerConfig, StoreSpec,
 from statestore.errors import InvalidStateStore, RollforwardError, TaskCorrupted, Unavailable
 from statestore.local.directories import corruption_marker
 from statestore.server.client import StoreClient
+from statestore.server.direct_client import DirectClient
 from statestore.server.service import _QUERY_ROWS, StoreServer
 from statestore.server.task import Task, TaskState
 from statestore.store import Entry, Isolation
@@ -82,3 +83,11 @@ def test_a_transient_query_error_does_not_break_the_task(
         asked(tmp_path)
     assert task.state is TaskState.RUNNING
     assert not corruption_marker(task.spec.folder).exists()
+
+
+def test_a_full_disk_is_named_over_flight_and_in_the_driver(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "act", lambda _action, _command: Path("/dev/full").write_bytes(b"x"))
+    address = str(tmp_path / "s.sock")
+    for client in (StoreClient(address, timeout_s=20), DirectClient(server, address, "p")):
+        with client, pytest.raises(Unavailable, match=r"^disk is full .*hint: free space"):
+            client.act("open")
