@@ -8,12 +8,12 @@ from tests.support.kubernetes.buildah import Buildah
 REPOSITORY = "localhost/rollforward"
 RELEASED = "76fae6d5"
 _DERIVED = {
-    # The code of the release, with today's Python and libraries.
+    # The code of the release, with today's Python and libraries. It pins another connector, and the node has no route out.
     "released": """USER root
 COPY . /tmp/released
 RUN pip install --no-cache-dir --no-deps --ignore-requires-python --force-reinstall /tmp/released
 USER 10001:10001
-RUN python -m ops.machine.warm_up
+RUN python -m ops.machine.warm_up && python -c "from ops.machine.environment import script_jars; script_jars()"
 """,
     "other": "USER root\nRUN touch /opt/other\nUSER 10001:10001\n",
     # Agents, store servers and the API start in it, but no executor does.
