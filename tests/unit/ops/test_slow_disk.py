@@ -42,15 +42,14 @@ def suspended():
 def status_after(tmp_path, pid, *gaps_s):
     """The status of a driver whose last heartbeat is followed by these gaps, each with a supervisor's check."""
     settings, now = Settings(home=tmp_path), time.time()
-    with closing(Registry(settings.metastore)) as registry:
+    with closing(Registry(settings.metastore)) as registry, patch("time.time", lambda: now):
         process = {"pid": pid, "process_started": started_of(pid), "host": socket.gethostname()}
         registry.driver_started("p", **process, metrics_port=None)
         registry.driver_seen("p", **process, state=RUNNING, progress={"queries": []})
-        with patch("time.time", lambda: now):
-            for gap_s in gaps_s:
-                now += gap_s
-                beat_for_blocked(registry.drivers().values(), settings, registry)
-            return driver_status._status("p", RUNNING, registry.driver("p"), [], 0)
+        for gap_s in gaps_s:
+            now += gap_s
+            beat_for_blocked(registry.drivers().values(), settings, registry)
+        return driver_status._status("p", RUNNING, registry.driver("p"), [], 0)
 
 
 def test_a_driver_that_waits_for_the_disk_is_kept_but_not_shown_as_healthy(tmp_path, blocked):
