@@ -38,6 +38,7 @@ _SHORT = ctypes.PyDLL(binding.__file__)
 _POINTER, _SIZE, _TEXT = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p
 _CONSUMER = 1
 _ERROR_BYTES = 512
+_PLUGINS = "plugin.library.paths"
 _NO_HEADERS = (np.zeros(0, np.int32), pa.array([], pa.binary()), pa.array([], pa.binary()))
 
 
@@ -272,14 +273,30 @@ def _refresh_token(provider: oauth.Provider, handle: int, config: bytes | None, 
         _set_token_failure(handle, f"the token function raised {type(raised).__name__}".encode())
 
 
-def _consumer(settings: Mapping[str, object], refresh: Any) -> int:
+def check_settings(settings: Mapping[str, object]) -> None:
+    """Raise `InvalidConfig` for a client setting whose name or value librdkafka rejects.
+
+    No client is created, so the files and the OAuth token function that the settings name need not exist here.
+    """
+    # Setting a plugin would load its file, and it may accept further names.
+    if _PLUGINS not in settings:
+        _conf_destroy(_conf({name: value for name, value in settings.items() if name != oauth.CALLBACK}))
+
+
+def _conf(settings: Mapping[str, object]) -> int:
     error = ctypes.create_string_buffer(_ERROR_BYTES)
-    conf = _conf_new()
+    conf: int = _conf_new()
     for name, value in settings.items():
         text = str(value).lower() if isinstance(value, bool) else str(value)
         if _conf_set(conf, name.encode(), text.encode(), error, _ERROR_BYTES):
             _conf_destroy(conf)
             raise rejected_setting(error.value.decode(errors="replace"), settings, name)
+    return conf
+
+
+def _consumer(settings: Mapping[str, object], refresh: Any) -> int:
+    error = ctypes.create_string_buffer(_ERROR_BYTES)
+    conf = _conf(settings)
     if refresh is not None:
         _conf_set_refresh(conf, refresh)
         _conf_enable_sasl_queue(conf, 1)

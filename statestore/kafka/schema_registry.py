@@ -25,6 +25,7 @@ AVRO, PROTOBUF, JSON = "AVRO", "PROTOBUF", "JSON"
 _NOT_FOUND = (40401, 40402, 40403)
 _TEMPORARY = (408, 429)
 _REQUEST_S = 10.0
+_FILE_SETTINGS = ("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.key.password")
 
 
 @dataclass(frozen=True)
@@ -61,17 +62,11 @@ class SchemaRegistry:
 
     @cached_property
     def _client(self) -> Any:
-        from confluent_kafka.schema_registry import SchemaRegistryClient
+        return _new_client(self._config)
 
-        try:
-            return SchemaRegistryClient(self._config)
-        except (ValueError, TypeError, OSError) as error:
-            raise InvalidConfig(
-                "the Schema Registry client rejects its settings",
-                settings=", ".join(sorted(self._config)),
-                error=type(error).__name__,
-                hint="check schema_registry_url and schema_registry",
-            ) from None
+    def check_settings(self) -> None:
+        """Raise `InvalidConfig` if the client rejects its settings. It sends no request, and opens none of their files."""
+        _new_client({name: value for name, value in self._config.items() if name not in _FILE_SETTINGS})
 
     def by_id(self, schema_id: int) -> Schema | None:
         """The schema with this id; None if the registry says that there is none."""
@@ -188,6 +183,20 @@ class SchemaRegistry:
         except Exception as error:
             # This includes a response that is not JSON: as a ValueError it would turn a good record into a dead letter.
             raise Unavailable("the Schema Registry does not answer", error=type(error).__name__, **fields) from None
+
+
+def _new_client(config: dict[str, Any]) -> Any:
+    from confluent_kafka.schema_registry import SchemaRegistryClient
+
+    try:
+        return SchemaRegistryClient(config)
+    except (ValueError, TypeError, OSError) as error:
+        raise InvalidConfig(
+            "the Schema Registry client rejects its settings",
+            settings=", ".join(sorted(config)),
+            error=type(error).__name__,
+            hint="check schema_registry_url and schema_registry",
+        ) from None
 
 
 def _typed(name: str, value: str) -> str | int:
