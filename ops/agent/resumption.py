@@ -17,7 +17,7 @@ from ops.drivers.driver_status import relevant_driver
 from ops.drivers.supervision import has_progressed
 from ops.mailbox.group import read_group
 from ops.observability.lag import readable_definitions
-from pipelines.metastore.progress import progress_of
+from pipelines.metastore.progress import HAS_ALL_QUERIES, progress_of, report_of
 from pipelines.metastore.registry import RUNNING, DriverRow, Registry
 from pipelines.metastore.stored_failure import failures_of
 from statestore.runtime.clock import Deadline
@@ -28,6 +28,8 @@ TIMEOUT_S = 600.0
 _UPGRADE_S = 120.0
 # An agent that was away for longer has been added again, and not replaced.
 _AWAY_S_MAX = 3600.0
+# The share of the timeout in which a script may start further queries. One that keeps calling Spark always seems about to.
+_LATER_QUERIES_SHARE = 1 / 3
 
 
 class Resumption:
@@ -39,6 +41,7 @@ class Resumption:
         self._file = home / "awaited-pipelines.json"
         self._began_at = time.time()
         self._deadline = Deadline(timeout_s)
+        self._later_queries = Deadline(timeout_s * _LATER_QUERIES_SHARE)
         # The deployment times of the awaited pipelines.
         self._awaited: dict[str, float] = {}
         self._has_failed = False
@@ -63,6 +66,7 @@ class Resumption:
                 log.warning("cannot store the awaited pipelines", error=error.strerror)
             log.info("waiting for pipelines to run again", pipelines=sorted(self._awaited))
         self._deadline.restart()
+        self._later_queries.restart()
 
     def check(self) -> None:
         """Look at the awaited pipelines once. One that was stopped or dropped meanwhile is not waited for."""
@@ -89,6 +93,8 @@ class Resumption:
     def _runs(self, driver: DriverRow | None, deployed_at: float) -> bool:
         # The row of a driver that was killed with the previous agent still says that it runs.
         if driver is None or driver.state != RUNNING or driver.heartbeat_at < self._began_at:
+            return False
+        if not report_of(driver).get(HAS_ALL_QUERIES, True) and not self._later_queries.has_passed:
             return False
         failures = failures_of(driver, deployed_at, time.time())
         return bool(progress_of(driver)) and has_progressed(driver) and (failures is None or failures.error is None)

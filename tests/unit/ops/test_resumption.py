@@ -9,6 +9,7 @@ from ops.agent.resumption import Resumption
 from ops.mailbox.tables import Mailbox
 from pipelines.host.error_record import ErrorRecord
 from pipelines.metastore.agents import AssignmentRow
+from pipelines.metastore.progress import HAS_ALL_QUERIES
 from tests.support.ops.dagster_world import world
 from tests.support.ops.heartbeats import beat, start
 
@@ -50,6 +51,23 @@ def test_it_waits_for_a_batch_and_then_stays_passed(world, start, new_agent, is_
     beat(world, driver)
     assert passes(probe)
     driver.end("failed", "any words", cause=ERROR)
+    assert passes(probe)
+
+
+def test_it_waits_for_the_queries_that_a_script_starts_later(world, start, new_agent):
+    start({"first": True, "second": True}).end("stopped", "")
+    probe, progressed, report = new_agent(), {"first": True}, {HAS_ALL_QUERIES: False}
+    driver = start(progressed, report=report)
+    assert not passes(probe)
+    progressed["second"], report[HAS_ALL_QUERIES] = True, True
+    beat(world, driver)
+    assert passes(probe)
+
+
+def test_a_script_that_may_always_start_another_query_does_not_fail_it(start, new_agent):
+    start({"q": True}).end("stopped", "")
+    probe = new_agent(timeout_s=0)
+    start({"q": True}, report={HAS_ALL_QUERIES: False})
     assert passes(probe)
 
 
