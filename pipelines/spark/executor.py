@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
+from pipelines.config.settings import load_settings
 from pipelines.spark.kubernetes import MASTER
 
 _MAIN = "org.apache.spark.scheduler.cluster.k8s.KubernetesExecutorBackend"
@@ -50,6 +51,9 @@ def main() -> None:
     """Replace this process with the executor's JVM."""
     pyspark = find_spec("pyspark")
     assert pyspark is not None and pyspark.origin is not None
+    # The driver's Java too, since versions of Java write some doubles differently.
+    if (java_home := load_settings().java_home) is not None:
+        os.environ["JAVA_HOME"] = str(java_home)
     try:
         command = java_command(os.environ, Path(pyspark.origin).parent)
     except KeyError as error:

@@ -1,5 +1,7 @@
 """Spark's properties for executors in pods, and the command of such a pod."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,8 @@ from pipelines.config.settings import Settings
 from pipelines.spark import executor, jvm, kubernetes
 
 MASTER = "k8s://https://127.0.0.1:1"
+POD_VARIABLES = {name: name.lower() for name in executor._FLAGS.values()}
+POD_VARIABLES |= {kubernetes.MASTER: MASTER, "SPARK_EXECUTOR_MEMORY": "900m"}
 
 
 @pytest.fixture
@@ -37,13 +41,21 @@ def test_a_script_may_size_executors_but_not_turn_off_their_owner_or_authenticat
 
 
 def test_an_executors_java_options_keep_their_order():
-    described = {name: name.lower() for name in executor._FLAGS.values()}
     options = {f"SPARK_JAVA_OPT_{number}": f"-Dn={number} x" for number in (10, 2, 0)}
-    environment = {**described, **options, kubernetes.MASTER: MASTER, "SPARK_EXECUTOR_MEMORY": "900m"}
-    command = executor.java_command({**environment, "JAVA_HOME": "/java"}, Path("/spark"))
+    command = executor.java_command({**POD_VARIABLES, **options, "JAVA_HOME": "/java"}, Path("/spark"))
     assert "/java/bin/java" == command[0]
     assert ["-Dn=0 x", "-Dn=2 x", "-Dn=10 x"] == [word for word in command if word.startswith("-Dn=")]
     assert {f"-Dspark.master={MASTER}", "-Xmx900m", "/spark/jars/*"} <= set(command)
+
+
+def test_an_executor_runs_on_the_java_of_the_settings(tmp_path):
+    java = tmp_path / "bin" / "java"
+    java.parent.mkdir()
+    java.write_text('#!/bin/sh\necho "$0"\n')
+    java.chmod(0o755)
+    (tmp_path / "rollforward.toml").write_text(f'java_home = "{tmp_path}"')
+    environment = {**POD_VARIABLES, "JAVA_HOME": "/other", "ROLLFORWARD_CONFIG": str(tmp_path / "rollforward.toml")}
+    assert f"{java}\n" == subprocess.check_output([sys.executable, "-m", executor.__name__], env=environment, text=True)
 
 
 def test_the_executors_command_says_what_is_missing_outside_a_pod():
