@@ -21,6 +21,7 @@ from pipelines.metastore.agents import AgentRow, find_agent
 from pipelines.metastore.registry import Registry
 from statestore.config import TaskSpec
 from statestore.errors import InvalidConfig, RollforwardError, Unavailable
+from statestore.runtime.tls import client_context
 from statestore.server.transport import CA
 
 ENTRIES_PATH = "/pipelines/{name}/tasks/{task}/entries"
@@ -67,7 +68,7 @@ def _connection(url: str, timeout_s: float) -> http.client.HTTPConnection:
 
 @lru_cache(maxsize=1)
 def _tls(authority: str | None) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=authority)
+    return client_context(authority)
 
 
 def _error(agent: AgentRow, response: http.client.HTTPResponse) -> RollforwardError:

@@ -12,7 +12,6 @@ in environment variables, which the Helm chart sets:
 from __future__ import annotations
 
 import os
-import ssl
 import urllib.request
 from collections.abc import Mapping
 from functools import cache
@@ -22,6 +21,7 @@ from urllib.parse import quote, urlencode
 from pipelines.config.settings import Settings
 from pipelines.spark.background import warm_up_in_background
 from statestore.runtime.environment import as_service
+from statestore.runtime.tls import client_context
 
 SCHEME = "k8s://"
 POD_NAME, SECRET_FILE = "ROLLFORWARD_POD_NAME", "ROLLFORWARD_SPARK_SECRET_FILE"
@@ -80,7 +80,7 @@ def _remove_once(server: str, namespace: str) -> None:
     @as_service()
     def remove() -> None:
         headers = {"Authorization": f"Bearer {Path(os.environ[TOKEN_FILE]).read_text().strip()}"}
-        trust = ssl.create_default_context(cafile=os.environ.get(CA_FILE))
+        trust = client_context(os.environ.get(CA_FILE))
         for phase in ("Failed", "Succeeded"):
             query = urlencode({"labelSelector": f"{_LABEL}=true", "fieldSelector": f"status.phase={phase}"})
             url = f"{server}/api/v1/namespaces/{quote(namespace, safe='')}/pods?{query}"

@@ -25,6 +25,7 @@ import pyarrow.flight as flight
 
 from statestore.errors import InvalidConfig
 from statestore.runtime.environment import as_service, service_variables
+from statestore.runtime.tls import client_context
 
 TLS = "tls://"
 _HEADER = "authorization"
@@ -58,7 +59,7 @@ def shakes_hands(address: Path | str, timeout_s: float) -> bool:
     """
     if not is_remote(address):
         return True
-    context = ssl.create_default_context(cafile=_secret(CA, "the store servers' CA certificate"))
+    context = client_context(_secret(CA, "the store servers' CA certificate"))
     context.set_alpn_protocols(["h2"])
     url = urlsplit(str(address))
     try:
