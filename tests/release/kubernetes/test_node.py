@@ -46,6 +46,10 @@ def save(batch, batch_id):
 numbers.writeStream.foreachBatch(save).trigger(processingTime="5 seconds").start(queryName="saves").awaitTermination()
 """
 AGENTS = ("rollforward-agent-0", "rollforward-agent-1")
+MISSPELT = {
+    "snapshot_intervall_s=60": "snapshot_intervall_s: unknown setting",
+    r"kafka.securty\.protocol=SSL": "invalid kafka client setting setting=`securty.protocol`",
+}
 
 
 @pytest.fixture
@@ -127,11 +131,12 @@ def roll_a_misspelt_setting_back(site):
         identities(site, "agent", "store", "api"),
         site.node.kubectl("get", "configmap", "rollforward-config", "-oyaml"),
     )
-    failed = site.upgrade("other", "--set=settings.snapshot_intervall_s=60", check=False)
-    assert failed.returncode and "snapshot_intervall_s: unknown setting" in failed.stdout + failed.stderr
-    assert before[1] == site.node.kubectl("get", "configmap", "rollforward-config", "-oyaml")
-    site.helm("rollback", "rollforward")
-    assert before[0] == identities(site, "agent", "store", "api")
+    for setting, error in MISSPELT.items():
+        failed = site.upgrade("other", f"--set=settings.{setting}", check=False)
+        assert failed.returncode and error in failed.stdout + failed.stderr
+        assert before[1] == site.node.kubectl("get", "configmap", "rollforward-config", "-oyaml")
+        site.helm("rollback", "rollforward")
+        assert before[0] == identities(site, "agent", "store", "api")
 
 
 def roll_a_broken_image_back(site):

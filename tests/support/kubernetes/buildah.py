@@ -1,6 +1,6 @@
 """Builds infra/Dockerfile with Buildah, and runs containers of it. It needs root, and no image registry.
 
-In place of the base image there is a minimal Debian 13, which debootstrap installs, with conda-forge's Python. It trusts
+In place of the base image there is a minimal Debian, which debootstrap installs, with conda-forge's Python. It trusts
 the certificates that this machine's administrator has added, so that the build can use the same package mirrors.
 """
 
@@ -27,16 +27,17 @@ ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt PIP_CERT=/etc/ssl/certs/ca-
 _PRIVATE_MOUNTS = ("unshare", "--mount", "--propagation", "private")
 
 
-def debian():
-    """The cached root folder of the base."""
-    root = default_cache() / "tools" / "debian-trixie"
-    with FileLock(root.with_suffix(".lock"), timeout_s=1800):
+def debian(base):
+    """The cached root folder that stands in for a base image such as `python:3.14-slim-trixie`."""
+    python, _, suite = base.removeprefix("python:").split("-")
+    root = default_cache() / "tools" / f"debian-{suite}-{python}"
+    with FileLock(root.with_name(f"{root.name}.lock"), timeout_s=1800):
         if not (root / "installed").exists():
             shutil.rmtree(root, ignore_errors=True)
             packages = "--include=ca-certificates,netbase,tzdata"
-            command = [require_program("debootstrap"), "--variant=minbase", packages, "trixie", root]
+            command = [require_program("debootstrap"), "--variant=minbase", packages, suite, root]
             subprocess.run([*_PRIVATE_MOUNTS, *command], check=True)
-            shutil.copytree(conda.installed("python=3.14").parent, root / "opt" / "python", symlinks=True)
+            shutil.copytree(conda.installed(f"python={python}").parent, root / "opt" / "python", symlinks=True)
             (root / "installed").touch()
         if Path("/", _ADDED_CERTIFICATES).is_dir():
             shutil.copytree(Path("/", _ADDED_CERTIFICATES), root / _ADDED_CERTIFICATES, dirs_exist_ok=True)
@@ -51,20 +52,22 @@ class Buildah:
         self._buildah = [*_PRIVATE_MOUNTS, require_program("buildah")]
         self._buildah += ["--root", folder / "images", "--runroot", folder / "run"]
 
-    def build(self):
-        """Build the image `rollforward`, with the network of this machine."""
-        (base,) = {text.split()[0] for keyword, text in instructions() if keyword == "FROM"}
+    def build(self, tag="rollforward", checkout=ROOT):
+        """Build a checkout's image, with the network of this machine."""
+        dockerfile = checkout / DOCKERFILE.relative_to(ROOT)
+        (base,) = {text.split()[0] for keyword, text in instructions(dockerfile) if keyword == "FROM"}
         (self._folder / "base").write_text(_BASE)
-        build = ["build", *self._runtime, "--pull-never", "--layers", "--network", "host"]
-        self._call(*build, "--file", self._folder / "base", "--tag", base, debian())
-        ignored = DOCKERFILE.with_suffix(".dockerignore")
-        self._call(*build, "--file", DOCKERFILE, "--ignorefile", ignored, "--tag", "rollforward", ROOT)
-
-    def derive(self, tag, instructions, context):
-        """Build the image `tag` on top of `rollforward`."""
-        (self._folder / "derived").write_text(f"FROM rollforward\n{instructions}")
         build = ["build", *self._runtime, "--pull-never", "--network", "host"]
-        self._call(*build, "--file", self._folder / "derived", "--tag", tag, context)
+        self._call(*build, "--file", self._folder / "base", "--tag", base, debian(base))
+        ignored = dockerfile.with_suffix(".dockerignore")
+        self._call(*build, "--file", dockerfile, "--ignorefile", ignored, "--tag", tag, checkout)
+
+    def derive(self, tag, instructions):
+        """Build the image `tag` on top of `rollforward`."""
+        context = self._folder / "derived"
+        context.mkdir(exist_ok=True)
+        (context / "Dockerfile").write_text(f"FROM rollforward\n{instructions}")
+        self._call("build", *self._runtime, "--pull-never", "--network", "host", "--tag", tag, context)
 
     def export(self, image, layout, tag):
         """Add an image to the OCI layout in a folder, where images share their layers."""

@@ -3,12 +3,15 @@
 It keeps every answer for 30 s, as CoreDNS usually does, so a replaced pod's name leads to its old address for a while.
 """
 
+import json
 import socket
 import struct
 import sys
 import time
+from contextlib import closing
+from http.client import HTTPSConnection
 
-import requests
+from statestore.runtime.tls import client_context
 
 _KEPT_S = 30
 _ADDRESS_RECORD, _FOUND, _UNKNOWN_NAME = 1, 0x8580, 0x8583
@@ -41,16 +44,21 @@ def question_of(query):
 
 
 def serve(address, folder):
-    session = requests.Session()
-    session.cert, session.verify = (f"{folder}/admin.crt", f"{folder}/admin.key"), f"{folder}/ca.crt"
+    context = client_context(f"{folder}/ca.crt")
+    context.load_cert_chain(f"{folder}/admin.crt", f"{folder}/admin.key")
+
+    def get(path):
+        with closing(HTTPSConnection(address, 6443, timeout=60, context=context)) as connection:
+            connection.request("GET", f"/{path}")
+            return json.load(connection.getresponse())
+
     server, kept = socket.socket(socket.AF_INET, socket.SOCK_DGRAM), {}
     server.bind((address, 53))
     while True:
         query, sender = server.recvfrom(4096)
         name, kind, end = question_of(query)
         if name not in kept or kept[name][0] <= time.monotonic():
-            found = addresses_of(name, lambda path: session.get(f"https://{address}:6443/{path}", timeout=60).json())
-            kept[name] = time.monotonic() + _KEPT_S, found
+            kept[name] = time.monotonic() + _KEPT_S, addresses_of(name, get)
         until, found = kept[name]
         # The name is a pointer to that in the question.
         head = struct.pack(

@@ -11,9 +11,9 @@ DOCKERFILE, COMPOSE = ROOT / "infra/Dockerfile", ROOT / "infra/compose.yaml"
 CHART, DAGSTER_VALUES = ROOT / "infra/helm/rollforward", ROOT / "infra/helm/dagster-values.yaml"
 
 
-def instructions():
+def instructions(dockerfile=DOCKERFILE):
     """The Dockerfile as pairs of a keyword and its text."""
-    text = re.sub(r"^#.*$", "", DOCKERFILE.read_text(), flags=re.MULTILINE).replace("\\\n", " ")
+    text = re.sub(r"^#.*$", "", dockerfile.read_text(), flags=re.MULTILINE).replace("\\\n", " ")
     return [tuple(line.split(maxsplit=1)) for line in text.splitlines() if line.strip()]
 
 

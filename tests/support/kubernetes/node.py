@@ -90,6 +90,7 @@ class Node(Isolation):
         self.start("dns", sys.executable, "-m", "tests.support.kubernetes.dns", ADDRESS, HOME)
         self._add_volumes()
         self._await("the node", "kubectl", "wait", "--for=condition=Ready", "node/node", "--timeout=5s")
+        self._await("DNS", "getent", "hosts", "kubernetes.default.svc.cluster.local")
 
     def _await(self, what, *words):
         await_(what, lambda: self.run(*words, check=False).returncode == 0, 180, tail=self.tail, every_s=1)

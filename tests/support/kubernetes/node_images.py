@@ -1,4 +1,4 @@
-"""The images of the test on a node. All but the first are made from it, so they share its large layers."""
+"""The images of the test on a node: the last release's, the working tree's, and variants that share its large layers."""
 
 import subprocess
 
@@ -8,13 +8,6 @@ from tests.support.kubernetes.buildah import Buildah
 REPOSITORY = "localhost/rollforward"
 RELEASED = "76fae6d5"
 _DERIVED = {
-    # The code of the release, with today's Python and libraries. It pins another connector, and the node has no route out.
-    "released": """USER root
-COPY . /tmp/released
-RUN pip install --no-cache-dir --no-deps --ignore-requires-python --force-reinstall /tmp/released
-USER 10001:10001
-RUN python -m ops.machine.warm_up && python -c "from ops.machine.environment import script_jars; script_jars()"
-""",
     "other": "USER root\nRUN touch /opt/other\nUSER 10001:10001\n",
     # Agents, store servers and the API start in it, but no executor does.
     "broken": "USER root\nRUN rm -r /usr/lib/jvm\nUSER 10001:10001\n",
@@ -23,15 +16,17 @@ RUN python -m ops.machine.warm_up && python -c "from ops.machine.environment imp
 
 
 def build_images(folder):
-    """Build the tags `current` and those of `_DERIVED`. Returns their OCI layout, and the files of the release."""
+    """Build the tags `released`, `current` and those of `_DERIVED`. Returns their OCI layout, and the files of the release."""
     layout, released = folder / "layout", folder / "released"
     released.mkdir()
     archive = subprocess.run(["git", "archive", RELEASED], cwd=ROOT, capture_output=True, check=True).stdout
     subprocess.run(["tar", "--extract", "--directory", released], input=archive, check=True)
     buildah = Buildah(folder)
+    buildah.build("released", released)
+    buildah.export("released", layout, "released")
     buildah.build()
     buildah.export("rollforward", layout, "current")
     for tag, instructions in _DERIVED.items():
-        buildah.derive(tag, instructions, released)
+        buildah.derive(tag, instructions)
         buildah.export(tag, layout, tag)
     return layout, released
