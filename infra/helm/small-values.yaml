@@ -17,7 +17,8 @@ settings:
 agent:
   resources:
     requests: {cpu: 100m, memory: 1Gi}
-    limits: {memory: 4Gi}
+    # A rewind starts a second JVM for each of its pipelines. With --downstream, they are all on one agent.
+    limits: {memory: 6Gi}
 
 store:
   resources:
