@@ -43,7 +43,7 @@ def test_statements_are_accepted_looked_up_and_rejected_over_http(serve: Serve, 
     assert 200 == server.http.post(server.url + "/checkpoint", timeout=60).status_code
     assert ["checkpoint"] == [command["kind"] for command in server.get("/log").json()["commands"]][-1:]
     server.process.send_signal(signal.SIGTERM)
-    assert server.process.wait(30) in (0, -signal.SIGTERM)
+    assert 0 == server.process.wait(30), "Kubernetes shows a pod with another exit code as Error"
 
 
 def test_requests_without_the_token_are_rejected(serve: Serve, unique: str) -> None:

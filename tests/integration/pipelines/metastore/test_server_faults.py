@@ -269,7 +269,7 @@ def test_a_server_with_all_statements_blocked_stays_live_and_stops_gracefully(
     server.send(signal.SIGTERM)
     os.kill(broker(own), signal.SIGCONT)
     answer = late.result(ANSWER_S)
-    assert server.process.wait(ANSWER_S) in (0, -signal.SIGTERM)
+    assert 0 == server.process.wait(ANSWER_S)
     assert answer.status_code in (200, 503), answer.text
     server.again()
     assert (200 == answer.status_code) == (200 == server.get("/statements/late").status_code)
