@@ -28,7 +28,8 @@ TIMEOUT_S = 600.0
 _UPGRADE_S = 120.0
 # An agent that was away for longer has been added again, and not replaced.
 _AWAY_S_MAX = 3600.0
-# The share of the timeout in which a script may start further queries. One that keeps calling Spark always seems about to.
+# The probe waits for a script's later queries only for this share of the timeout, because a script that keeps calling
+# Spark never reports that it has started them all.
 _LATER_QUERIES_SHARE = 1 / 3
 
 

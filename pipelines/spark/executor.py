@@ -51,7 +51,7 @@ def main() -> None:
     """Replace this process with the executor's JVM."""
     pyspark = find_spec("pyspark")
     assert pyspark is not None and pyspark.origin is not None
-    # Use the same Java as the driver, because its versions write some doubles differently.
+    # Use the same Java as the driver, because Java 17 and 25 write some doubles differently.
     if (java_home := load_settings().java_home) is not None:
         os.environ["JAVA_HOME"] = str(java_home)
     try:

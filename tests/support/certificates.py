@@ -9,26 +9,19 @@ from pathlib import Path
 from statestore.server import transport as channel
 
 
+def write_certificate(certificate: Path, key: Path, name: str, *options: str | Path) -> None:
+    """Write a new key and its certificate, which is self-signed unless the options of `openssl req` name a CA."""
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", f"/CN={name}"]
+    subprocess.run([*command, *options, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    key.chmod(0o600)
+
+
 def secrets(folder: Path, token: str = "let me in", addresses: Iterable[str] = ("127.0.0.1",)) -> dict[str, str]:
     """The environment variables of servers, workers and drivers that trust each other."""
     folder.mkdir(parents=True, exist_ok=True)
     key, certificate = folder / "key.pem", folder / "certificate.pem"
-    command = [
-        "openssl",
-        "req",
-        "-x509",
-        "-newkey",
-        "rsa:2048",
-        "-nodes",
-        "-days",
-        "2",
-        "-subj",
-        "/CN=rollforward test",
-    ]
     names = ",".join(f"IP:{address}" for address in addresses)
-    command += ["-addext", f"subjectAltName={names}", "-keyout", str(key), "-out", str(certificate)]
-    subprocess.run(command, check=True, capture_output=True)
-    key.chmod(0o600)
+    write_certificate(certificate, key, "rollforward test", "-addext", f"subjectAltName={names}")
     return {
         channel.TOKEN: token,
         channel.CA: str(certificate),

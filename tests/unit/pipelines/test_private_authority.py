@@ -2,7 +2,6 @@
 
 import http.server
 import ssl
-import subprocess
 import threading
 from contextlib import closing
 
@@ -12,13 +11,12 @@ from pipelines.config.settings import Settings
 from pipelines.reads import agent_reads
 from pipelines.spark import kubernetes
 from statestore.server.transport import CA
+from tests.support.certificates import write_certificate
 from tests.support.waiting import await_
 
 
 def certificate(folder, name, *options):
-    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}", *options]
-    command += ["-keyout", f"{name}.key", "-out", f"{name}.crt"]
-    subprocess.run(command, cwd=folder, check=True, capture_output=True)
+    write_certificate(folder / f"{name}.crt", folder / f"{name}.key", name, *options)
     return str(folder / f"{name}.crt")
 
 
@@ -34,7 +32,7 @@ def server(tmp_path):
     authority = certificate(tmp_path, "ca")
     leaf = ("-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:127.0.0.1")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    own = certificate(tmp_path, "server", "-CA", "ca.crt", "-CAkey", "ca.key", *leaf)
+    own = certificate(tmp_path, "server", "-CA", authority, "-CAkey", tmp_path / "ca.key", *leaf)
     context.load_cert_chain(own, tmp_path / "server.key")
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
