@@ -201,7 +201,7 @@ class Settings(BaseSettings):
     spark_tuning: bool = Field(
         True,
         description="Whether a script's new state partitions on Spark, and Delta's snapshot partitions, are sized to "
-        "Spark's cores. A value that you have set always stays.",
+        "Spark's cores, and an idle query on Spark polls less often. A value that you have set always stays.",
     )
     spark_driver_host: str = Field(
         "127.0.0.1", description="Address at which the workers of a Spark cluster reach the driver."

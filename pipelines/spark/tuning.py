@@ -16,6 +16,8 @@ from statestore.runtime.limits import Limits
 
 SNAPSHOT_PARTITIONS = "spark.databricks.delta.snapshotPartitions"
 _DELTA_DEFAULT = 50
+# An idle query looks for input every 10 ms by default, which takes a quarter of a core.
+_POLLING = {"spark.sql.streaming.pollingDelay": "100ms"}
 # Spark copies `spark.sql.shuffle.partitions` here at a query's first start, and stores this one in the checkpoint. With
 # it alone, joins with static tables and the statements of a `foreachBatch` function keep their partitions.
 STATE_PARTITIONS = "spark.sql.streaming.internal.stateStore.partitions"
@@ -29,10 +31,10 @@ _OFFSET_LOG = "spark.sql.streaming.offsetLog.formatVersion"
 
 def tuned_options(conf: SparkConf, settings: Settings) -> dict[str, str]:
     """The properties that a context with this configuration gets where it has none."""
-    cores = _cores(conf, settings)
-    if not cores:
+    if not settings.spark_tuning:
         return {}
-    return {SNAPSHOT_PARTITIONS: str(min(2 * cores, _DELTA_DEFAULT))}
+    cores = _cores(conf, settings)
+    return _POLLING | ({SNAPSHOT_PARTITIONS: str(min(2 * cores, _DELTA_DEFAULT))} if cores else {})
 
 
 def with_tuning(conf: SparkConf, settings: Settings) -> SparkConf:

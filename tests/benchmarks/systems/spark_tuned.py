@@ -5,6 +5,7 @@ from tests.benchmarks.systems.spark import Spark
 TUNING = {
     "spark.sql.shuffle.partitions": "2",
     "spark.databricks.delta.snapshotPartitions": "1",
+    "spark.sql.streaming.pollingDelay": "100ms",
 }
 
 

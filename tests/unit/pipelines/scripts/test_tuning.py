@@ -52,6 +52,11 @@ def test_snapshot_partitions_follow_the_cores_unless_the_user_has_set_them(maste
     assert partitions == with_tuning(conf_of(master, options), Settings()).get(SNAPSHOT_PARTITIONS)
 
 
+@pytest.mark.parametrize(("options", "delay"), [({}, "100ms"), ({"spark.sql.streaming.pollingDelay": "10ms"}, "10ms")])
+def test_an_idle_query_polls_less_often_unless_the_user_has_chosen(options, delay):
+    assert delay == with_tuning(conf_of(STANDALONE, options), Settings()).get("spark.sql.streaming.pollingDelay")
+
+
 def test_one_setting_turns_it_off():
     assert [("spark.master", "local[2]")] == list(
         with_tuning(conf_of("local[2]"), Settings(spark_tuning=False)).getAll()
