@@ -46,8 +46,8 @@ $(READY): requirements.lock pyproject.toml .python-version
 	@$(UV) pip sync --python $(BIN)/python --quiet --require-hashes --compile-bytecode requirements.lock
 	@$(UV) pip install --python $(BIN)/python --quiet --no-deps --editable .
 	@$(BIN)/python -m compileall -q statestore pipelines ops infra
-	@echo "compiling the loops and making the JVM's class archive"
-	@$(BIN)/python -m ops.machine.warm_up
+	@echo "compiling the loops and making the JVM's class archives"
+	@$(BIN)/python -m ops.machine.warm_up --delta
 	@touch $@
 
 demo: setup ## count and join real flights through two kills and a lost disk, and check every result

@@ -35,9 +35,9 @@ ENV PATH=/opt/rollforward/bin:/usr/local/bin:/usr/bin:/bin \
     ROLLFORWARD_PACKAGE_DIR=/data/packages
 USER 10001:10001
 WORKDIR /home/rollforward
-# So that no container compiles the loops, makes the JVM's class archive, or downloads Spark's Kafka connector, Maven or
+# So that no container compiles the loops, makes the JVM's class archives, or downloads Spark's Kafka connector, Maven or
 # the servers of the demo.
-RUN python -m ops.machine.warm_up \
+RUN python -m ops.machine.warm_up --delta \
     && python -c "from ops.machine.environment import script_jars; script_jars()" \
     && python -c "from infra import jars, java; found = java.find_java(jars.default_cache()); \
 [jars.resolve(name, found) for name in ('maven', 'kafka', 's3proxy')]"

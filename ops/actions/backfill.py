@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from ops.actions.backfill_readers import sql_sink_readers, sql_sinks_of
+from ops.actions.backfill_readers import sql_sink_readers
 from ops.drivers import control
 from ops.machine.environment import Progress, settings_now
 from pipelines.backfill.readers import SinkReaders, rewrites, would_rewrite
@@ -27,7 +27,7 @@ from pipelines.plan.backfills import (
 )
 from pipelines.plan.rejected_ranges import RangesRejected
 from pipelines.plan.rejected_ranges import utc_text as utc_text
-from pipelines.scripts.deployment.lineage import resolve_queries
+from pipelines.scripts.deployment.lineage import resolve_queries, sql_sinks_of
 from statestore.errors import InvalidInput, Unavailable
 from statestore.runtime.clock import Deadline
 

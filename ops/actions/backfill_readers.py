@@ -5,12 +5,10 @@ A script's driver checks its own backfills, because it knows the sink exactly (`
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from urllib.parse import unquote
 
 from pipelines.backfill.readers import Reader, readers_of
 from pipelines.config.locations import normalized_location
 from pipelines.config.settings import Settings
-from pipelines.config.urls import FOLDER_SINKS
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import stored_schedule
 from pipelines.metastore.registry import PipelineDefinition, Registry
@@ -19,31 +17,15 @@ from pipelines.plan.backfills import BackfillPlan, backfill_plans
 from pipelines.plan.destinations import TOPIC, parse_destination
 from pipelines.plan.refs import TableRef
 from pipelines.plan.rejected_ranges import allow_flag
-from pipelines.plan.sink import SinkPlan, sink_plan
-from pipelines.scripts.deployment.lineage import records_of, resolve_queries
+from pipelines.plan.sink import SinkPlan
+from pipelines.scripts.deployment.lineage import records_of, resolve_queries, sql_sink_folders, sql_sinks_of
 from pipelines.tables.formats import format_named
 from statestore.errors import InvalidInput
-
-
-def sql_sinks_of(row: PipelineDefinition, query: str) -> list[SinkPlan]:
-    """The SQL sinks that copy the query's results."""
-    stages = [each.stage for each in deployed_stages(row)] if row.script is None else []
-    topics = {stage.output.topic for stage in stages if stage.query == query}
-    return [plan for plan in map(sink_plan, stages) if plan is not None and plan.source.topic in topics]
 
 
 def sql_sink_readers(rows: Sequence[PipelineDefinition], sinks: Sequence[SinkPlan], settings: Settings) -> list[Reader]:
     """The queries that stream from the Delta tables and Parquet folders of these SQL sinks."""
     return [reader for table in sql_sink_folders(sinks, settings) for reader in readers_of(rows, table)]
-
-
-def sql_sink_folders(sinks: Sequence[SinkPlan], settings: Settings) -> Iterator[TableRef]:
-    """Those of these SQL sinks that are Delta tables or Parquet folders."""
-    for plan in sinks:
-        kind, _, folder = settings.sinks.get(plan.sink, "").partition("+")
-        if kind in FOLDER_SINKS:
-            location = normalized_location(unquote(settings.folder_config(folder, plan.table).url))
-            yield TableRef(location, format_named(kind).has_versions)
 
 
 def allowed_by(

@@ -1,6 +1,7 @@
 """`rewind`: take a pipeline's state, offsets and tables back to a restore point."""
 
-from dataclasses import replace
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -9,10 +10,12 @@ from ops.cli.deploy_changes import nothing_changed
 from ops.cli.options import Json, PipelineName
 from ops.cli.past import time_ms
 from ops.cli.work import working
-from ops.terminal.output import answer, confirm, say
+from ops.terminal.output import answer, confirm, note, progress_paused, say
 from statestore.runtime.logs import only_warnings
 
 if TYPE_CHECKING:
+    from ops.operations.rewind import Rewind
+    from ops.operations.work import Work
     from ops.undo.plan import Request, RewindPlan
 
 
@@ -64,6 +67,12 @@ def rewind(
         bool,
         typer.Option("--downstream", help="Also rewind the queries that stream from its Delta tables, and so on down."),
     ] = False,
+    stop: Annotated[
+        bool,
+        typer.Option(
+            "--stop", help="Stop the pipeline before the checks. It stays stopped unless the rewind goes ahead."
+        ),
+    ] = False,
 ) -> None:
     """Take a pipeline back to a restore point, so that it processes its input again from there.
 
@@ -85,43 +94,67 @@ def rewind(
     )
     if json and not (yes or dry_run):
         raise typer.BadParameter("--json cannot ask for confirmation; add --yes")
-    if abandon and (request.has_target or dry_run):
-        raise typer.BadParameter("--abandon cannot be combined with --at, --before-revision or --dry-run")
+    if abandon and (request.has_target or dry_run or stop):
+        raise typer.BadParameter("--abandon cannot be combined with --at, --before-revision, --dry-run or --stop")
+    if stop and not request.has_target:
+        raise typer.BadParameter("--stop needs --at or --before-revision")
     with only_warnings():
         if abandon:
             _abandon(pipeline, yes=yes, json=json)
         elif dry_run:
-            _show(_preview(pipeline, request), json=json)
+            _preview(pipeline, request, stop=stop, json=json)
         else:
-            _rewind(pipeline, request, yes=yes, json=json)
+            _rewind(pipeline, request, stop=stop, yes=yes, json=json)
 
 
-def _preview(pipeline: str, request: Request) -> RewindPlan:
+@contextmanager
+def _stopped_first(work: Work, operation: Rewind, *, stop: bool) -> Iterator[None]:
+    """With `stop`, stop the pipeline before the block, and say so if it is still stopped afterwards."""
+    try:
+        if stop:
+            operation.stop_for_preview(work)
+        yield
+    finally:
+        if stop and (row := work.definition()).awaits_undo and row.rewind is None:
+            note(f"{row.name} is stopped until you rewind it, or run `rollforward start {row.name}`.")
+
+
+def _preview(pipeline: str, request: Request, *, stop: bool, json: bool) -> None:
     from ops.operations.rewind import Rewind
 
-    with working(pipeline, f"Planning the rewind of {pipeline}") as work:
-        return Rewind(request).plan(work)
-
-
-def _show(plan: RewindPlan, *, json: bool) -> None:
+    operation = Rewind(request)
+    with working(pipeline, f"Planning the rewind of {pipeline}") as work, _stopped_first(work, operation, stop=stop):
+        plan = operation.plan(work)
+        is_stopped = stop and work.definition().awaits_undo
     if json:
         answer({**plan.to_json(), "dry_run": True})
         return
-    say("\n".join([*plan.lines(), *plan.needs("rewind"), nothing_changed(plan.remains)]))
+    unchanged = nothing_changed(plan.remains)
+    unchanged = unchanged.replace("Nothing", "Nothing else", 1) if is_stopped else unchanged
+    say("\n".join([*plan.lines(), *plan.needs("rewind"), unchanged]))
 
 
-def _rewind(pipeline: str, request: Request, *, yes: bool, json: bool) -> None:
-    from ops.operations.rewind import Rewind
-
-    previewed, dagster = None, list[str]()
-    if not yes:
-        plan = _preview(pipeline, request)
+def _confirm(plan: RewindPlan) -> None:
+    with progress_paused():
         say("\n".join(plan.lines()))
         plan.require_accepted()
         confirm(f"Rewind {', '.join(each.pipeline for each in plan.parts)}?")
-        previewed, request = plan.revision, replace(request, previewed_plan=plan.fingerprint)
-    with working(pipeline, f"Rewinding {pipeline}", lambda reload: dagster.append(reload.text)) as work:
-        result = Rewind(request).run(work, previewed)
+
+
+def _rewind(pipeline: str, request: Request, *, stop: bool, yes: bool, json: bool) -> None:
+    from ops.operations.rewind import Rewind
+
+    operation, dagster = Rewind(request), list[str]()
+    with (
+        working(pipeline, f"Rewinding {pipeline}", lambda reload: dagster.append(reload.text)) as work,
+        _stopped_first(work, operation, stop=stop),
+    ):
+        if yes:
+            result = operation.run(work)
+        else:
+            with operation.previewing(work) as preview:
+                _confirm(preview.plan)
+                result = operation.run_confirmed(work, preview)
     if json:
         answer({**result.to_json(), "dry_run": False})
         return

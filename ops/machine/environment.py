@@ -132,7 +132,7 @@ def script_jars(
 def with_jars(
     settings: Settings, row: PipelineDefinition, on_progress: Progress = lambda _step, _detail: None
 ) -> Settings:
-    """Settings with the jars that the pipeline's driver needs. Only a script needs any.
+    """Settings with the jars that the pipeline's driver needs, and their class archive. Only a script needs any.
 
     Raises `InfraError`, `NotAuthenticated`, and as `require_continuable` and `stored_code.load` do.
     """
@@ -140,11 +140,14 @@ def with_jars(
     if row.script is None:
         return settings
     # Imported late, because most commands start no driver.
+    from ops.machine import warm_up
     from pipelines.scripts.deployment.spark_change import require_continuable
 
     require_continuable(row)
     on_progress("jars", "resolving the script's packages")
     named = script_jars(**_packages(settings, row), folder=settings.package_dir)
+    if any(jar.name.startswith("delta-spark") for jar in named):
+        settings = warm_up.with_delta_archive(settings, named)
     return settings.model_copy(update={"spark_jars": [*named, *settings.spark_jars]})
 
 

@@ -1,10 +1,14 @@
-"""Passes a script's output on to stderr, without secrets and the lines that Java and Spark print at every start."""
+"""Passes a child's output on to stderr, without secrets and the lines that Java and Spark print at every start."""
 
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from pipelines.config.secrets import Secrets
+from pipelines.host.child import Child
 
 _START_UP = re.compile(
     rb"WARNING: Using incubator modules: "
@@ -15,6 +19,26 @@ _START_UP = re.compile(
 )
 # A process that the script has left running may keep the pipe open.
 _DRAIN_S = 5.0
+
+
+@contextmanager
+def filtered_child(
+    entry: str,
+    arguments: Sequence[object],
+    environment: Mapping[str, str],
+    *,
+    variables: Mapping[str, str] | None = None,
+    directory: Path | None = None,
+    descriptors: Sequence[int] = (),
+) -> Iterator[Child]:
+    """A `Child` whose output lacks the secrets of its environment, and of the `variables` that it sets itself."""
+    secrets = Secrets()
+    secrets.learn_environment({**environment, **(variables or {})})
+    with (
+        filtered_stderr(secrets.masked) as output,
+        Child(entry, arguments, environment, output=output, directory=directory, descriptors=descriptors) as child,
+    ):
+        yield child
 
 
 @contextmanager

@@ -1,22 +1,31 @@
 """One-time work that makes drivers start faster: compile the Numba loops and make the JVM's class archive.
 
 `python -m ops.machine.warm_up` does what is missing. It is optional: without it, the first process that needs a
-loop compiles it for all others.
+loop compiles it for all others. With `--delta` it also downloads Delta, and makes the archive for scripts that use it.
+Otherwise the first start of such a script has that made in the background.
 """
 
+import argparse
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from infra.errors import StackBusy
 from infra.files import file_lock
 from infra.jars import default_cache
 from infra.java import find_java
 from pipelines.config.settings import Settings, load_settings
 from pipelines.host.child_environment import child_environment
-from pipelines.spark.class_archive import archive_exists, archive_path, is_supported, make_archive, remove_outdated
+from pipelines.spark.class_archive import (
+    archive_exists,
+    archive_path,
+    delta_archive_path,
+    make_archive,
+    remove_outdated,
+)
 
 _LOCK_TIMEOUT_S = 900.0
 _LOWEST_PRIORITY = 19
@@ -29,14 +38,27 @@ def cached_archive(settings: Settings) -> Path:
 
 
 def lacks_archive(settings: Settings) -> bool:
-    """Whether the JVM's class data sharing archive, which speeds up its start, is supported but not yet made.
+    """Whether the JVM's class data sharing archive, which speeds up its start, is not yet made.
 
     False if the settings name an archive of their own.
     """
-    return settings.class_archive is None and is_supported(settings) and not archive_exists(cached_archive(settings))
+    return settings.class_archive is None and not archive_exists(cached_archive(settings))
 
 
-def warm_up(settings: Settings, *, is_background: bool = False) -> None:
+def with_delta_archive(settings: Settings, jars: Sequence[Path] = ()) -> Settings:
+    """The settings with the archive for Delta in place of the cached one. If it is missing, a script's `jars` train it."""
+    if settings.class_archive not in (None, plain := cached_archive(settings)):
+        return settings
+    if archive_exists(archive := delta_archive_path(plain)):
+        return settings.model_copy(update={"class_archive": archive})
+    if jars:
+        # If the lock is held, another process may be making it.
+        with suppress(StackBusy), file_lock(plain.with_suffix(".lock"), timeout_s=0):
+            _spawn(settings, "--delta", *map(str, jars), detached=True)
+    return settings
+
+
+def warm_up(settings: Settings, *, is_background: bool = False, delta_jars: Sequence[Path] = ()) -> None:
     """Compile the Numba loops and make the JVM's class data sharing archive, unless they are cached.
 
     Waits for any other process that is doing the same. With `is_background`, the archive is made at the lowest priority.
@@ -51,11 +73,13 @@ def warm_up(settings: Settings, *, is_background: bool = False) -> None:
     with file_lock(archive.with_suffix(".lock"), timeout_s=_LOCK_TIMEOUT_S):
         jit_warmup.ready()
         service.preload(())
+        if is_background:
+            os.nice(_LOWEST_PRIORITY)
         if lacks_archive(settings):
-            if is_background:
-                os.nice(_LOWEST_PRIORITY)
             remove_outdated(archive)
             make_archive(settings, archive)
+        if delta_jars and not archive_exists(delta_archive_path(archive)):
+            make_archive(settings, archive, delta_jars)
 
 
 def in_background(settings: Settings) -> None:
@@ -77,10 +101,10 @@ def concurrently(settings: Settings) -> Iterator[subprocess.Popen[bytes]]:
             raise
 
 
-def _spawn(settings: Settings, *, detached: bool) -> subprocess.Popen[bytes]:
+def _spawn(settings: Settings, *arguments: str, detached: bool) -> subprocess.Popen[bytes]:
     paths = {"ROLLFORWARD_JAVA_HOME": settings.java_home, "ROLLFORWARD_CLASS_ARCHIVE": settings.class_archive}
     return subprocess.Popen(
-        [sys.executable, "-m", "ops.machine.warm_up", *([_BACKGROUND_FLAG] if detached else [])],
+        [sys.executable, "-m", "ops.machine.warm_up", *([_BACKGROUND_FLAG] if detached else []), *arguments],
         env=child_environment(**{name: str(path) for name, path in paths.items() if path is not None}),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -89,10 +113,22 @@ def _spawn(settings: Settings, *, detached: bool) -> subprocess.Popen[bytes]:
     )
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Entry point."""
     import structlog
 
+    from ops.machine.environment import script_jars
+    from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
     from statestore.runtime import logs
 
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(_BACKGROUND_FLAG, action="store_true")
+    parser.add_argument("--delta", nargs="*", type=Path, metavar="JAR")
+    options, settings = parser.parse_args(), load_settings()
     logs.to_stderr(structlog.dev.ConsoleRenderer(colors=False))
-    warm_up(load_settings(), is_background=_BACKGROUND_FLAG in sys.argv)
+    jars = script_jars([DELTA_PACKAGE]) if options.delta == [] else options.delta
+    warm_up(settings, is_background=options.background, delta_jars=jars or ())
+
+
+if __name__ == "__main__":
+    main()

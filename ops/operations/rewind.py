@@ -1,10 +1,14 @@
 """The operation `rewind`. With an agent, both the plan and the changes are made on its machine."""
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 
 from ops.operations.work import Work
 from ops.undo import rewind
+from ops.undo.checks import Checks
 from ops.undo.plan import Request, RewindPlan, RewindResult
+from ops.undo.rewind import Preview
 
 
 @dataclass(frozen=True)
@@ -21,14 +25,25 @@ class Rewind:
         """Stop the pipeline, so that it writes nothing until `run` starts it again. One that is stopped stays so."""
         rewind.stop_for_preview(work.settings, work.registry, work.pipeline, self.request, work.on_progress)
 
-    def run(self, work: Work, previewed: int | None = None) -> RewindResult:
+    @contextmanager
+    def previewing(self, work: Work) -> Iterator[Preview]:
+        """Like `plan`. The scripts' sessions last until the block ends, so that `run` need not start them again."""
+        with rewind.previewing(work.settings, work.registry, work.pipeline, self.request, work.on_progress) as preview:
+            yield preview
+
+    def run_confirmed(self, work: Work, preview: Preview) -> RewindResult:
+        """Carry out what the user has just seen."""
+        confirmed = Rewind(replace(self.request, previewed_plan=preview.plan.fingerprint))
+        return confirmed.run(work, preview.plan.revision, preview.checks)
+
+    def run(self, work: Work, previewed: int | None = None, checks: Checks | None = None) -> RewindResult:
         """Carry it out. `previewed` is the revision of a plan that the user has seen, which it must still have."""
         unfinished = work.definition().rewind
         # An attempt that was killed may have made the revision.
         has_reverted = unfinished is not None and (unfinished["plan"] or {}).get("reverts_to") is not None
         with work.showing_new_code(is_overdue=has_reverted):
             target = work.settings, work.registry, work.pipeline
-            return rewind.rewind(*target, self.request, work.on_progress, previewed=previewed)
+            return rewind.rewind(*target, self.request, work.on_progress, previewed=previewed, checks=checks)
 
     def run_for_caller(self, work: Work, previewed: int | None) -> RewindResult:
         """An agent's part of `run`. It acts once for the `work`'s id, and leaves the new driver to the caller."""

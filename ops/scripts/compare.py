@@ -4,15 +4,13 @@ Everything is written to one scratch folder, which also holds the data of a scra
 """
 
 import os
-import pickle
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import cast
 
 from infra import jars, process
 from infra.broker import Broker
@@ -24,10 +22,11 @@ from ops.terminal.output import note
 from pipelines.compare.case import Case
 from pipelines.compare.inputs import input_records
 from pipelines.compare.offsets import Selection
-from pipelines.compare.side import PROGRESS, Assignment, Outcome
+from pipelines.compare.side import Assignment, Outcome
 from pipelines.compare.verdict import DIFFERENT, SAME, Result, judge
 from pipelines.config.home import in_home
 from pipelines.config.settings import OFF, Settings
+from pipelines.host.child import Child, ChildEnded
 from pipelines.host.child_environment import child_environment
 from pipelines.host.processes import runs
 from pipelines.scripts.deployment.definition import Request
@@ -45,7 +44,7 @@ _COMPUTING = {
 }
 # The source cluster may take larger records than a broker does by default.
 _BROKER_SETTINGS = {"message.max.bytes": str(32 * 1024 * 1024)}
-_EXIT_S = 15.0
+_WORKER = "ops.scripts.compare_side:Side"
 
 
 @dataclass(frozen=True)
@@ -169,44 +168,21 @@ def _remove(folder: Path) -> None:
 
 def _run_side(assignment: Assignment, scratch: Settings | None, on_progress: Progress) -> Outcome:
     request = assignment.request
-    result = assignment.source.home / "outcome"
-    result.parent.mkdir()
+    assignment.source.home.mkdir()
     environment = child_environment(PYTHONUNBUFFERED="1")
     secrets = Secrets()
     secrets.learn_environment({**environment, **request.variables})
-    command = [sys.executable, "-m", "ops.scripts.compare_side", str(result)]
 
     def show(line: str) -> str:
         # Printed from here, so that the script's lines do not break the progress bar.
-        output, _, status = secrets.masked(line).rstrip("\n").partition(PROGRESS)
         with suppress(OSError):
-            if output:
+            if output := secrets.masked(line).rstrip("\n"):
                 note(output)
-            if status:
-                step, _, detail = status.rpartition(": ")
-                on_progress(step, detail)
         return ""
 
-    with filtered_stderr(show) as output:
-        # In a session of its own, so that Ctrl-C reaches only this process, which then ends the side.
-        side = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment, start_new_session=True
-        )
-        assert side.stdin is not None
-        try:
-            # Arguments and variables may be secrets, so they go through stdin.
-            pickle.dump((assignment, scratch), side.stdin)
-            side.stdin.flush()
-            side.wait()
-        finally:
-            with suppress(OSError, subprocess.TimeoutExpired):
-                side.stdin.close()
-                side.wait(_EXIT_S)
-            with suppress(ProcessLookupError):
-                os.killpg(side.pid, signal.SIGKILL)
-    if not result.exists():
-        raise InvalidInput("the script's process ended early", file=request.script, hint="see its output above")
-    outcome: Outcome | RollforwardError = pickle.loads(result.read_bytes())
-    if isinstance(outcome, RollforwardError):
-        raise outcome
-    return outcome
+    try:
+        with filtered_stderr(show) as output, Child(_WORKER, (assignment, scratch), environment, output=output) as side:
+            return cast("Outcome", side.result(lambda step, detail: on_progress(step, secrets.masked(detail))))
+    except ChildEnded:
+        hint = "see its output above"
+        raise InvalidInput("the script's process ended early", file=request.script, hint=hint) from None

@@ -1,16 +1,12 @@
 """Deploys a PySpark script: inspects it in a process of its own, then stores what was found."""
 
 import os
-import pickle
-import subprocess
-import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from pathlib import Path
-from typing import IO, Any
+from typing import IO, cast
 
 import structlog
 
@@ -18,12 +14,14 @@ from ops.actions.function_warnings import function_warnings
 from ops.actions.replace import current_body
 from ops.drivers.driver_status import is_alive
 from ops.machine.environment import Progress, driver_environment, with_spark
-from ops.machine.jvm_output import filtered_stderr
+from ops.machine.jvm_output import filtered_child
+from ops.machine.warm_up import with_delta_archive
 from ops.scripts.download import with_downloads
 from ops.scripts.spark_state import Imported, import_state
-from pipelines.admin.replay_ends import require_replays_unmerged
+from pipelines.admin.replay_input.ends import require_replays_unmerged
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
+from pipelines.host.child import Child, ChildEnded
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.fresh_starts import fresh_queries, job_changes, without_state
@@ -47,12 +45,14 @@ from pipelines.scripts.deployment.definition import STATE, Inspection, Request, 
 from pipelines.scripts.deployment.spark_change import require_readable_state, version_to_record
 from pipelines.scripts.deployment.time_zone import TZ
 from pipelines.spark.conf_folder import ignored_defaults
-from statestore.errors import InvalidInput, RollforwardError
+from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.kafka.admin import Admin
 
 log = structlog.get_logger()
 _SUBMIT_ARGS = "PYSPARK_SUBMIT_ARGS"
-_REMOVAL_S = 120.0
+_WORKER = "ops.scripts.inspect:InspectWorker"
+# Takes the process that has inspected a script, and the stack that ends it.
+Keep = Callable[[Child, ExitStack], None]
 
 
 @dataclass(frozen=True)
@@ -203,12 +203,14 @@ def script_changes(request: Request, settings: Settings, registry: Registry) -> 
     return changes
 
 
-def dry_run_script(request: Request, settings: Settings, registry: Registry) -> tuple[Inspection, list[QueryChange]]:
+def dry_run_script(
+    request: Request, settings: Settings, registry: Registry, keep: Keep | None = None
+) -> tuple[Inspection, list[QueryChange]]:
     """What a deploy with `--replace` would store, and its `script_changes`."""
     body = current_body(settings, registry, require_name(request.pipeline, "pipeline"))
     if body["sql"]:
         require_same_code(request.pipeline, None, {})
-    found = _inspect(replace(request, replaces=True, is_dry_run=True), with_spark(settings), registry)
+    found = _inspect(replace(request, replaces=True, is_dry_run=True), with_spark(settings), registry, keep=keep)
     stored_code.require_readable(settings, registry, request.pipeline, Bundle.read(found.archive))
     fresh = fresh_queries(body, found.script.to_json())
     _require_recomputable(request, settings, registry, fresh)
@@ -244,23 +246,19 @@ def _saved_variables(settings: Settings, pipeline: str, deployed: Script) -> dic
     return saved
 
 
-def _run_to_end(command: Sequence[str], request: bytes, **options: Any) -> int:
-    """Run the inspection's process. If this one is interrupted, that one first removes what the script has created."""
-    with subprocess.Popen(command, stdin=subprocess.PIPE, **options) as child:
-        try:
-            child.communicate(request)
-        except BaseException:
-            child.terminate()
-            try:
-                with suppress(subprocess.TimeoutExpired):
-                    child.wait(_REMOVAL_S)
-            finally:
-                child.kill()
-            raise
-    return child.returncode
+def _result(child: Child, request: Request) -> Inspection:
+    try:
+        return cast("Inspection", child.result())
+    except ChildEnded as ended:
+        if ended.was_terminated:
+            raise Unavailable("the check of the script was interrupted", hint="repeat the command") from None
+        message = "the script ended its process before its first wait"
+        raise InvalidInput(message, file=request.script, exit_code=ended.exit_code) from None
 
 
-def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO[bytes] | None = None) -> Inspection:
+def _inspect(
+    request: Request, settings: Settings, registry: Registry, spool: IO[bytes] | None = None, keep: Keep | None = None
+) -> Inspection:
     before = registry.find(request.pipeline)
     deployed = None if before is None or before.script is None else Script.from_json(before.script)
     chains = {} if before is None else deployed_chains(before)
@@ -278,28 +276,23 @@ def _inspect(request: Request, settings: Settings, registry: Registry, spool: IO
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
     if deployed is not None and not deployed.time_zone:
         deployed = replace(deployed, time_zone=saved.get(TZ, ""))
-    own = driver_environment(settings)
-    environment, secrets = {**saved, **own}, variables.Secrets()
-    secrets.learn_environment({**environment, **request.variables})
-    with tempfile.TemporaryDirectory() as folder, filtered_stderr(secrets.masked) as output:
-        result = Path(folder, "result")
-        # Arguments and variables may be secrets, so they go through stdin.
-        exit_code = _run_to_end(
-            [sys.executable, "-m", "ops.scripts.inspect", str(result)],
-            pickle.dumps((request, deployed, stored, waiting, descriptor, own)),
-            pass_fds=() if descriptor is None else (descriptor,),
-            stdout=output,
-            stderr=output,
-            env=environment,
-            cwd=request.directory,
-        )
-        if not result.exists():
-            raise InvalidInput(
-                "the script ended its process before its first wait", file=request.script, exit_code=exit_code
+    # It is not known yet whether the script uses Delta.
+    own = driver_environment(with_delta_archive(settings))
+    environment = {**saved, **own}
+    with ExitStack() as stack:
+        child = stack.enter_context(
+            filtered_child(
+                _WORKER,
+                (request, deployed, stored, waiting, descriptor, own),
+                environment,
+                variables=request.variables,
+                directory=request.directory,
+                descriptors=() if descriptor is None else (descriptor,),
             )
-        found: Inspection | Exception = pickle.loads(result.read_bytes())
-    if isinstance(found, Exception):
-        raise found
+        )
+        found = _result(child, request)
+        if keep is not None:
+            keep(child, stack.pop_all())
     # This shell's temporary credentials must not displace permanent ones that an earlier deploy has saved.
     permanent = variables.temporary_credentials(environment) - variables.temporary_credentials(saved)
     values = {name: saved[name] for name in permanent & saved.keys()} | dict(found.variables)

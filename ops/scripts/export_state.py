@@ -1,35 +1,30 @@
 """Exports a query of a stopped script to a Spark checkpoint: checks the pipeline, and runs the export in a child process."""
 
-import os
-import pickle
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from ops.actions.handled_letters import handled_letters
 from ops.actions.past import require_stopped
 from ops.machine.environment import Progress, driver_environment, with_jars, with_spark
-from ops.machine.jvm_output import filtered_stderr
+from ops.machine.jvm_output import filtered_child
 from ops.mailbox import client
 from ops.mailbox.tables import EXPORT
 from pipelines.config.masking import without_secrets
-from pipelines.config.secrets import Secrets
 from pipelines.config.settings import Settings
+from pipelines.host.child import ChildEnded
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.reads.dead_letters import COUNTED_OFFSETS, kind_of, read_letters
 from pipelines.scripts.deployment.definition import Script
-from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.errors import InvalidInput, Unavailable
 
 if TYPE_CHECKING:
     from pipelines.script_runtime.exporter import Exported, ExportRequest
 
-# Not `-m`, because the outcome is pickled under the name of its module.
-_CHILD = "from pipelines.script_runtime.exporter import main; main()"
+_WORKER = "pipelines.script_runtime.exporter:ExportWorker"
 
 
 def export_state(
@@ -107,32 +102,9 @@ def _warnings(row: PipelineDefinition, query: str, letters: Counter[str]) -> Ite
 
 def _run(request: ExportRequest, on_progress: Progress) -> Exported:
     """Run the export in a process of its own, since the script takes that over. Its output goes to stderr."""
-    environment, secrets = driver_environment(request.settings), Secrets()
-    secrets.learn_environment(environment)
-    reading, writing = os.pipe()
-    with open(reading, "rb") as replies, filtered_stderr(secrets.masked) as output:
-        try:
-            child = subprocess.Popen(
-                [sys.executable, "-c", _CHILD, str(writing)],
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                pass_fds=(writing,),
-                env=environment,
-            )
-        finally:
-            os.close(writing)
-        # Leaving this block closes the child's stdin, which ends it.
-        with child:
-            assert child.stdin is not None
-            pickle.dump(request, child.stdin)
-            child.stdin.flush()
-            while replies.peek(1):
-                reply: tuple[str, str] | Exported | RollforwardError = pickle.load(replies)
-                if isinstance(reply, RollforwardError):
-                    raise reply
-                if not isinstance(reply, tuple):
-                    return reply
-                on_progress(*reply)
-    hint = "its output is above, or in the agent's log; repeat the command"
-    raise Unavailable("the export ended without a result", exit_code=child.returncode, hint=hint)
+    try:
+        with filtered_child(_WORKER, [request], driver_environment(request.settings)) as child:
+            return cast("Exported", child.result(on_progress))
+    except ChildEnded as ended:
+        hint = "its output is above, or in the agent's log; repeat the command"
+        raise Unavailable("the export ended without a result", exit_code=ended.exit_code, hint=hint) from None

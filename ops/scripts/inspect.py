@@ -1,9 +1,7 @@
-"""The process in which `rollforward deploy` runs a script. It reads its request from stdin and writes one result file."""
+"""The process in which `rollforward deploy` runs a script."""
 
 import os
-import pickle
-import signal
-import sys
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -11,12 +9,17 @@ from infra.errors import InfraError
 from ops.machine.environment import script_jars
 from ops.terminal.output import log_to_stderr, note
 from pipelines.config.settings import Settings, load_settings
+from pipelines.host.child import Worker
+from pipelines.metastore.registry import PipelineDefinition
+from pipelines.plan.stage import Stage
 from pipelines.script_runtime.hosting import service_environment
 from pipelines.script_runtime.inspection import Inspector
-from pipelines.scripts.deployment.definition import Inspection, Packages
+from pipelines.scripts.deployment.definition import Inspection, Packages, Request, Script
+from pipelines.scripts.deployment.lineage import records_of
 from pipelines.scripts.spark_state.script import Importing
 from pipelines.spark import jvm
-from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.errors import InvalidInput
+from statestore.runtime import logs
 
 
 def jars_of(settings: Settings, packages: Packages) -> list[Path]:
@@ -28,49 +31,58 @@ def jars_of(settings: Settings, packages: Packages) -> list[Path]:
         raise InvalidInput(str(error).removesuffix(f" hint: {error.hint}"), hint=error.hint) from None
 
 
-def _interrupt_once(inspector: Inspector) -> None:
-    """Let Ctrl-C or SIGTERM end the inspection, but not the removal of what the script has created."""
-    is_interrupted = False
+class InspectWorker(Worker):
+    """Runs a script far enough to learn its queries. The rest of it is not run.
 
-    def interrupt(_number: int, _frame: object) -> None:
-        nonlocal is_interrupted
-        if not is_interrupted and not inspector.creations.is_closed:
-            is_interrupted = True
-            raise KeyboardInterrupt
-
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, interrupt)
-
-
-def main() -> None:
-    """Run a PySpark script far enough to learn its queries, write them or the error to the result file, and exit.
-
-    The rest of the script is not run.
+    own: the service's variables. This process has started with those that an earlier deploy has saved, too.
+    spool: the descriptor of the file that takes imported state.
     """
-    log_to_stderr()
-    result, settings = Path(sys.argv[1]), load_settings()
-    request, deployed, stored, waiting, descriptor, own = pickle.load(sys.stdin.buffer)
-    # This process has started with the variables that an earlier deploy has saved, too.
-    service_environment.keep_in_driver(settings, own)
-    spool = None if descriptor is None else os.fdopen(descriptor, "wb")
-    importing = Importing(waiting, spool, lambda query, detail: note(f"{query}: {detail}"))
 
-    inspector = Inspector(request, settings, partial(jars_of, settings), deployed, stored, importing)
-    found: Inspection | Exception
-    _interrupt_once(inspector)
-    try:
-        found = inspector.run()
-    except RollforwardError as error:
-        found = error
-    except KeyboardInterrupt:
-        found = Unavailable("the check of the script was interrupted", hint="repeat the command")
-    finally:
-        jvm.end()
-        jvm.remove_files(inspector.work)
-    result.write_bytes(pickle.dumps(found))
-    sys.stdout.flush()
-    os._exit(0)
+    def __init__(
+        self,
+        request: Request,
+        deployed: Script | None,
+        stored: Mapping[str, Sequence[Stage]],
+        waiting: Collection[str],
+        spool: int | None,
+        own: Mapping[str, str],
+    ) -> None:
+        log_to_stderr()
+        settings = load_settings()
+        service_environment.keep_in_driver(settings, own)
+        # The check of an import reads all state.
+        if request.is_dry_run and not request.start_from:
+            jvm.use_quick_compiler()
+        file = None if spool is None else os.fdopen(spool, "wb")
+        importing = Importing(waiting, file, lambda query, detail: note(f"{query}: {detail}"))
+        self._inspector = Inspector(request, settings, partial(jars_of, settings), deployed, stored, importing)
+        self._needs_clean_up = True
 
+    def run(self) -> Inspection:
+        try:
+            return self._inspector.run()
+        finally:
+            self._needs_clean_up = False
 
-if __name__ == "__main__":
-    main()
+    def begin_undo(self, row: PipelineDefinition, settings: Settings) -> bool:
+        """Serve the rewind for which this code was checked, if its script need not run again. `row` is its definition."""
+        # Imported late, because a deploy does without.
+        from pipelines.script_runtime.undo_process import ScriptSession
+
+        started = self._inspector.live_queries()
+        if any(each.name not in started for each in records_of(row)):
+            return False
+        self.session = ScriptSession(row, settings, started, self._inspector.secrets)
+        logs.mask_with(self.masked)
+        self._needs_clean_up = True
+        return True
+
+    def close(self) -> None:
+        try:
+            if self._needs_clean_up:
+                self._inspector.take_back()
+        finally:
+            jvm.discard(self._inspector.work)
+
+    def masked(self, text: str) -> str:
+        return self._inspector.secrets.masked(text)

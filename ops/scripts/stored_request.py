@@ -50,6 +50,12 @@ def stored_request(
     )
 
 
+def require_same_files(row: PipelineDefinition, request: Request) -> None:
+    """Repeat the check of the data files of a `stored_request`."""
+    assert request.stored is not None
+    _require_accepted(row, _changed_files(request.stored), request.allow_differences)
+
+
 def _changed_files(bundle: Bundle) -> list[str]:
     """A script reads a data file's stored copy only where the file itself is missing."""
     files = bundle.data_files.items()

@@ -10,6 +10,7 @@ import time
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from decimal import Decimal
 from json import dumps
@@ -20,6 +21,7 @@ import typer
 from rich import box
 from rich.cells import cell_len
 from rich.console import Console
+from rich.status import Status
 from rich.table import Table
 from rich.text import Text
 
@@ -38,6 +40,7 @@ _NOT_ASCII = re.compile("[^\x00-\x7e]")
 _PIPE_CELL_WIDTH = 2_000
 # A table that would squeeze a column below this overflows the terminal instead.
 _COLUMN_WIDTH_MIN = 8
+_shown_status: ContextVar[Status | None] = ContextVar("status", default=None)
 _COLUMN_GAP = 3
 
 
@@ -223,13 +226,23 @@ def timestamp(time_ms: int | None) -> str | None:
 
 
 @contextmanager
+def progress_paused() -> Iterator[None]:
+    """Hide the line of `progress` on a terminal, so that the block can print and ask."""
+    if (status := _shown_status.get()) is not None:
+        status.stop()
+    yield
+    if status is not None:
+        status.start()
+
+
+@contextmanager
 def progress(title: str) -> Iterator[Progress]:
     """Yield a function of (step, detail) that shows progress: it updates one line on a terminal, and appends a line
     anywhere else.
     """
     console = _console(stderr=True)
     if console.is_terminal:
-        with console.status(styled(title)) as status:
+        with console.status(styled(title)) as status, _shown_status.set(status):
             yield lambda step, detail: status.update(styled(f"{title} ") + styled(f"{step}: {detail}", "dim"))
         return
     started, last = time.monotonic(), ""

@@ -46,11 +46,13 @@ class Attempt:
         self._row = row
         self._request_id = request_id
         self._id = uuid.uuid4().hex
+        self.has_begun = False
 
     def begin(self, request: Request, downstream: Iterable[PipelineDefinition] = ()) -> None:
         """Mark the pipeline and those `downstream` as stopped, and keep them so."""
         checked = {"revision": self._row.revision, "downstream": {each.name: each.revision for each in downstream}}
         self._step(BEGIN, request=request.to_json(), follows=self._row.rewind, **checked)
+        self.has_begun = True
 
     def store(self, plan: RewindPlan) -> None:
         """Store the plan, which every later attempt then follows."""

@@ -1,31 +1,28 @@
 """Checks what a revert does to the queries that a rewind with `--query` leaves as they are."""
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
-from ops.actions.script_process import ScriptProcess
 from ops.undo.revert import RevertPlan
+from ops.undo.scripts import Scripts
 from pipelines.plan.replacement import CHANGED
 from pipelines.plan.sink import SQL_SINK
 from pipelines.scripts.deployment.lineage import started_queries
+from pipelines.undo.calls import QueryShape, Question, Session
 from statestore.errors import InvalidInput
 
-if TYPE_CHECKING:
-    from pipelines.admin.replay_checks import QueryShape
 
-
-def require_neighbours_unchanged(
-    revert: RevertPlan, rewound: Collection[str], deployed: ScriptProcess, reverted: ScriptProcess
-) -> list[str]:
+def require_neighbours_unchanged(revert: RevertPlan, rewound: Collection[str], scripts: Scripts) -> list[str]:
     """Raise `InvalidInput` if the revert changes the plan of another query, whose rows would stay wrong.
 
-    Returns notices about the queries whose functions it may change. It runs each script once, and ends its process.
+    Returns notices about the queries whose functions it may change. The leader of the `scripts` has the earlier code.
     """
     if revert.row.script is None:
         changed = (each for each in revert.changes if each.change == CHANGED and each.stages[0].kind != SQL_SINK)
         _require_none(revert, [each.query for each in changed if each.query not in rewound])
         return []
-    before, after = _shapes(deployed, rewound), _shapes(reverted, rewound)
+    with scripts.other_code(revert.row) as deployed:
+        before = _shapes(deployed, rewound)
+    after = _shapes(scripts.leader, rewound)
     # A query that the revert removes or brings back is left as it is, as by a rewind of all.
     after = {name: shape for name, shape in after.items() if name in before}
     _require_none(revert, [name for name, shape in after.items() if shape is None or shape != before[name]])
@@ -34,12 +31,9 @@ def require_neighbours_unchanged(
     return [notice] if functions else []
 
 
-def _shapes(script: ScriptProcess, rewound: Collection[str]) -> dict[str, QueryShape | None]:
-    # Imported late, because it loads Spark.
-    from pipelines.admin.replay_checks import shape_of
-
-    with script:
-        return {name: script.call(name, shape_of) for name in started_queries(script.row) if name not in rewound}
+def _shapes(script: Session, rewound: Collection[str]) -> dict[str, QueryShape | None]:
+    others = (name for name in started_queries(script.row) if name not in rewound)
+    return {name: script.describe(name, Question(shape=True)).shape for name in others}
 
 
 def _require_none(revert: RevertPlan, changed: Sequence[str]) -> None:

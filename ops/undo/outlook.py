@@ -5,14 +5,8 @@ from dataclasses import dataclass, field, replace
 from itertools import starmap
 from typing import Any
 
-from ops.actions.rewind_readers import why_not_taken
-from ops.actions.rewind_sinks import plain_sink_plan
-from ops.actions.rewind_sql_sinks import sql_copies
-from ops.undo.differences import against_every_rewind, cut_back_tables, keeps_rows, of_joiners
 from ops.undo.stale_keys import keeps_keys
-from pipelines.admin.on_spark.points import KEEPS_NO_CHECKPOINT
 from pipelines.admin.past_commit import why_not_rewritable
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.pipeline_body import StageEntry, empty_body
@@ -28,6 +22,11 @@ from pipelines.scripts.deployment.lineage import (
     stream_readers,
     topic_readers,
 )
+from pipelines.undo.differences import against_every_rewind, cut_back_tables, keeps_rows, of_joiners
+from pipelines.undo.points import KEEPS_NO_CHECKPOINT
+from pipelines.undo.readers import why_not_taken
+from pipelines.undo.sink_plan import Effect, SinkPlan, plain_sink_plan, sql_sink_plan
+from pipelines.undo.sql_sinks import sql_copies
 from statestore.kafka.admin import Admin
 
 REPEATS, DIFFERENCES, DOWNSTREAM = "--allow-repeats", "--allow-differences", "--downstream"

@@ -5,10 +5,11 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from ops.terminal.output import timestamp
-from ops.undo.query_plan import Difference, QueryPlan, ReaderPlan
+from ops.undo.plan_text import query_lines, reader_lines
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.standing_warnings import StandingWarning
 from pipelines.plan.stage import fingerprint_of
+from pipelines.undo.query_plan import Difference, QueryPlan, ReaderPlan
 from statestore.errors import InvalidInput
 
 _DIFFERENCES = (
@@ -216,9 +217,9 @@ class RewindPlan:
         ]
 
     def _query_lines(self) -> list[str]:
-        lines = {each.query: each.lines() for each in self.queries}
+        lines = {each.query: query_lines(each) for each in self.queries}
         for each in self.readers:
-            lines[each.query] = [*lines.get(each.query, ()), *each.lines(goes_back=each.query in lines)]
+            lines[each.query] = [*lines.get(each.query, ()), *reader_lines(each, goes_back=each.query in lines)]
         return [line for each in lines.values() for line in each]
 
     def to_json(self) -> dict[str, Any]:

@@ -6,22 +6,22 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ops.actions.replace import current_body
-from ops.actions.unseen_queries import records_of, require_started
 from ops.machine.environment import Progress
 from ops.mailbox.group import assigned_agent
 from ops.terminal.output import timestamp
 from ops.undo.downstream import Member, plan_members, with_readers
 from ops.undo.plan import Request, RewindPlan
-from ops.undo.queries import RewindableQuery, queries_of
 from ops.undo.scripts import Scripts
 from ops.undo.stale_keys import note_stale_keys
+from ops.undo.unseen_queries import require_started
 from pipelines.config.settings import Settings
 from pipelines.host.processes import own_agent
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.replacement import retired_stages
 from pipelines.metastore.rewinds import unfinished_error
-from pipelines.scripts.deployment.lineage import definitions_with, resolve_queries
+from pipelines.scripts.deployment.lineage import definitions_with, records_of, resolve_queries
+from pipelines.undo.queries import RewindableQuery, queries_of
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
 from statestore.snapshots.points import PointEntry
@@ -80,7 +80,8 @@ def plan_rewind(
     named = _named(queries, request)
     points = choose_points([each for each in named if each.has_run()], request)
     members = with_readers(named, scripts) if request.downstream else [Member(each) for each in named]
-    plan_members(members, {f"{row.name}.{name}": entry for name, entry in points.items()}, scripts, on_progress)
+    allowed = {queries[name].full_name: _up_to(queries[name], newest) for name, newest in points.items()}
+    plan_members(members, allowed, scripts, on_progress)
     for each in members:
         note_stale_keys(each, scripts)
     own = {each.query.name: each for each in members if each.query.row.name == row.name}
@@ -99,7 +100,7 @@ def plan_rewind(
 def downstream_rows(
     settings: Settings, registry: Registry, scripts: Scripts, request: Request
 ) -> list[PipelineDefinition]:
-    """The other pipelines that the rewind has to stop. It starts no script."""
+    """The other pipelines that the rewind has to stop."""
     if not request.downstream:
         return []
     row = scripts.leader.row
@@ -120,6 +121,10 @@ def require_same_agent(registry: Registry, pipeline: str) -> None:
 
 def _named(queries: Mapping[str, RewindableQuery], request: Request) -> list[RewindableQuery]:
     return [each for name, each in queries.items() if name in request.queries or not request.queries]
+
+
+def _up_to(query: RewindableQuery, newest: PointEntry) -> list[PointEntry]:
+    return query.points[: query.points.index(newest) + 1]
 
 
 def _other_rows(members: Sequence[Member], leader: PipelineDefinition) -> list[PipelineDefinition]:

@@ -5,18 +5,16 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
 
-from ops.actions.rewind_readers import require_no_stream, why_not_taken
-from ops.actions.rewind_sinks import plain_sink_plan
-from ops.actions.script_process import ScriptProcess
-from ops.actions.unseen_queries import records_of, require_started
 from ops.undo.planner import no_point, time_after
-from ops.undo.queries import RewindableQuery, queries_of
-from pipelines.admin.rewind_sink_plan import Effect
+from ops.undo.unseen_queries import require_started
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.definition import Script
-from pipelines.scripts.deployment.lineage import definitions_with, stream_readers
+from pipelines.scripts.deployment.lineage import definitions_with, records_of, stream_readers
+from pipelines.undo.queries import RewindableQuery, queries_of
+from pipelines.undo.readers import require_no_stream, why_not_taken
+from pipelines.undo.sink_plan import Effect, plain_sink_plan
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.snapshots.points import PointEntry
 
@@ -73,9 +71,7 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
 
 def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     """The oldest point that the query can go back to, and what rules out the one before it. Raises if there is none."""
-    # No refusal starts the script.
-    script = ScriptProcess(query.settings, query.row, lambda _step, _detail: None)
-    restore = cache(partial(query.rewindable, script, overwrites_rows=_overwrites_rows(query)))
+    restore = cache(partial(query.rewindable, None, overwrites_rows=_overwrites_rows(query)))
 
     @cache
     def refusal(entry: PointEntry) -> RollforwardError | None:

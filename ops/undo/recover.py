@@ -7,14 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ops.actions.script_process import ScriptProcess
+from ops.actions.replace import current_body
 from ops.machine.environment import Progress
 from ops.mailbox import client, tables
 from ops.terminal.output import counted
 from ops.undo.downstream import Member
 from ops.undo.plan import Request, RewindPlan
-from ops.undo.queries import RewindableQuery
-from ops.undo.query_plan import Difference, QueryPlan
+from ops.undo.plan_text import effect_lines
 from ops.undo.scripts import Scripts
 from ops.undo.stale_keys import note_stale_keys, undone_revisions
 from pipelines.admin.past_commit import Rewound
@@ -23,6 +22,9 @@ from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import Registry
 from pipelines.reads.as_of import past_version
 from pipelines.scripts.deployment.lineage import resolve_queries
+from pipelines.undo.calls import Recovery
+from pipelines.undo.queries import RewindableQuery
+from pipelines.undo.query_plan import Difference, QueryPlan
 from statestore.errors import InvalidInput
 from statestore.log.batch_log import RollbackPoint
 from statestore.snapshots.points import INTERVAL, RestorePoint
@@ -43,7 +45,7 @@ class RecoveryPlan:
         for target, query in zip(self.targets, self.effects.queries, strict=True):
             place = "its start" if target.batch < 0 else f"batch {target.batch}"
             again = counted(target.offsets_again, "offset")
-            lines += [f"Query {target.query} goes back to {place}, and reads {again} again.", *query.effect_lines()]
+            lines += [f"Query {target.query} goes back to {place}, and reads {again} again.", *effect_lines(query)]
         return lines
 
     def require_same(self, confirmed: RecoveryPlan) -> None:
@@ -94,10 +96,11 @@ def query_plans(
     """
     row = registry.pipeline(pipeline)
     chains, plans = deployed_chains(row), []
-    with Scripts(settings, registry, ScriptProcess(settings, row, on_progress), on_progress) as scripts:
+    with Scripts(settings, registry, row.name, on_progress) as scripts:
         for name, batch in batches.items():
             query = RewindableQuery(settings, registry, row, name, chains[name])
-            member = Member(query, plan=query.check_keeping_rows(_as_point(query, batch), scripts.leader))
+            check = Recovery(current_body(settings, registry, row.name), _as_point(query, batch))
+            member = Member(query, plan=scripts.leader.check(name, check).plan)
             note_stale_keys(member, scripts)
             assert member.plan is not None
             plans.append(_with_stale_sql_keys(query, member.plan))

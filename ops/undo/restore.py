@@ -2,19 +2,23 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
-from ops.actions.rewind_sinks import require_unread, restore_sink
 from ops.machine.environment import Progress
 from ops.undo.attempt import Attempt
 from ops.undo.plan import RewindPlan
-from ops.undo.queries import RewindableQuery, queries_of
-from ops.undo.query_plan import QueryPlan
 from ops.undo.scripts import Scripts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.standing_warnings import StandingWarnings
+from pipelines.undo.calls import HoldReader, RestoreTable, StoredRewind
+from pipelines.undo.queries import RewindableQuery, queries_of
+from pipelines.undo.query_plan import QueryPlan
 from statestore.errors import InvalidInput, Unrecoverable
 from statestore.failpoints import reach
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 
 @dataclass(frozen=True)
@@ -34,10 +38,12 @@ class Restore:
                 script = self.scripts[part.pipeline]
                 queries = queries_of(self.settings, self.registry, script.row)
                 for each in part.queries:
-                    if each in part.pending_removals:
-                        queries[each.query].check_replay(each.point, each.sink, script)
+                    check = StoredRewind(each, awaits_removal=each in part.pending_removals)
+                    if queries[each.query].stages:
+                        # The engine's input is checked without the script, which may no longer run.
+                        queries[each.query].require_replayable(check, None)
                     else:
-                        queries[each.query].require_input(each.point, script)
+                        script.check(each.query, check)
         except (InvalidInput, Unrecoverable) as error:
             # Only their replay brings the removed rows back, also if the rewind is abandoned now.
             for part in plan.parts:
@@ -71,11 +77,8 @@ class Restore:
 
     def _hold_readers(self, part: RewindPlan) -> None:
         for each in part.readers:
-            # Imported late, because it loads Spark.
-            from pipelines.admin.on_spark.readers import hold
-
             self.attempt.require_newest()
-            self.scripts[part.pipeline].call(each.query, hold, bool(each.tables), each.needs_whole_commits)
+            self.scripts[part.pipeline].restore(each.query, HoldReader(bool(each.tables), each.needs_whole_commits))
             reach("rewind.reader-held")
 
     def _restore_sink(self, plan: RewindPlan, pipeline: str, of_query: QueryPlan) -> RewindPlan:
@@ -86,8 +89,7 @@ class Restore:
         self.on_progress(name, "removing the later rows from its sink")
         for location, mark in self._query(pipeline, name).restored_marks(of_query):
             if location not in done:
-                require_unread(script, self.registry, name, location, mark, readers)
-                done[location] = restore_sink(script, name, mark, plan.id)
+                done[location] = script.restore(name, RestoreTable(location, mark, plan.id, readers))
                 if of_query.sink.tables:
                     reach("rewind.table-restored")
                     part = replace(part, restored_tables={**part.restored_tables, name: dict(done)})
@@ -101,5 +103,13 @@ class Restore:
     def _restore_queries(self, part: RewindPlan, plans: Sequence[QueryPlan]) -> None:
         for each in plans:
             self.on_progress(each.query, "restoring its state and offsets")
-            self._query(part.pipeline, each.query).apply(each, self.scripts[part.pipeline], self.on_progress)
+            query = self._query(part.pipeline, each.query)
+            query.apply(each, self.scripts[part.pipeline], _spark, self.on_progress)
             reach("rewind.query-restored")
+
+
+def _spark() -> SparkSession:
+    # Imported late, because only a few SQL tables need it.
+    from ops.machine.small_session import session
+
+    return session()

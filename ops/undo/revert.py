@@ -4,13 +4,15 @@
 again. The driver is then switched as after any replacement (`ops.actions.replace`).
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ops.actions.replace import sql_file_changes, switch_driver
 from ops.machine.environment import Progress
-from ops.scripts.deploy import dry_run_script, register_script
+from ops.scripts.deploy import Keep, dry_run_script, register_script
 from ops.scripts.stored_request import stored_request
 from ops.undo.code_difference import CodeDifference, code_difference, kept_revision, stored_sql
 from pipelines.config.settings import Settings
@@ -27,10 +29,13 @@ from pipelines.metastore.statement import Job, Statement, deploy_job, deploy_scr
 from pipelines.plan import Query
 from pipelines.plan.replacement import QueryChange
 from pipelines.plan.stage import Stage, stage_of
-from pipelines.scripts.deployment.definition import Inspection, Request, Script
+from pipelines.scripts.deployment.definition import Inspection, Request, Script, ScriptFailed
+from pipelines.scripts.deployment.lineage import streams_from_tables
 from pipelines.scripts.deployment.notices import merged
 from pipelines.scripts.deployment.spark_change import require_revertible
 from statestore.errors import InvalidInput
+
+_OF_COLUMNS = re.compile(r"\[(UNRESOLVED_|FIELD_NOT_FOUND|ATTRIBUTE_NOT_SUPPORTED|DATATYPE_MISMATCH|INVALID_EXTRACT_)")
 
 
 @dataclass(frozen=True)
@@ -92,10 +97,11 @@ def plan_revert(
     before: int | None = None,
     keeps_undelivered: bool = False,
     allow_differences: tuple[str, ...] = (),
+    keep: Keep | None = None,
 ) -> RevertPlan:
     """Check a revert to the revision `to`, by default the previous one, or for a rewind to the one that `before` has replaced.
 
-    This runs a script's stored code up to its first wait. Raises the errors of a replacement.
+    This runs a script's stored code up to its first wait, in a process that `keep` may take. Raises the errors of a replacement.
     """
     require_current(settings)
     row = registry.pipeline(pipeline)
@@ -111,7 +117,7 @@ def plan_revert(
     else:
         request = stored_request(settings, registry, row, target, allow_differences)
         request = replace(request, keeps_undelivered=keeps_undelivered, is_rewound=before is not None)
-        found, changes = dry_run_script(request, settings, registry)
+        found, changes = dry_run_script(request, settings, registry, keep)
         require_revertible(pipeline, Script.from_json(row.script), found.script, target.number)
         notices = tuple(map(str, merged(tuple(dict.fromkeys(found.notices)))))
         plan = replace(plan, script=(request, found), changes=tuple(changes), notices=notices, remains=found.remains)
@@ -120,6 +126,21 @@ def plan_revert(
         accepted = decide_by_kind(_statement(plan), Snapshot(connection), _ReadOnlyResources(settings))
     body = next((change.body for change in accepted.changes if change.kind == PIPELINE), None)
     return plan if body is None else replace(plan, after=definition_of(pipeline, body, None))
+
+
+@contextmanager
+def hinting_at_columns(row: PipelineDefinition, before_revision: int | None) -> Iterator[None]:
+    """For the check of the earlier code, which cannot be deployed while a table that it reads has the undone columns."""
+    try:
+        yield
+    except ScriptFailed as error:
+        if before_revision is None or not streams_from_tables(row) or not _OF_COLUMNS.search(str(error)):
+            raise
+        hint = (
+            f"if the undone code has changed the columns of a table that the script reads, run `rollforward stop {row.name}`, "
+            f"rewind without --revert, run `rollforward revert {row.name} --to {before_revision - 1}`, and start it"
+        )
+        raise ScriptFailed(error.message, **error.fields, hint=hint) from error
 
 
 def store_revert(settings: Settings, registry: Registry, plan: RevertPlan) -> PipelineDefinition:

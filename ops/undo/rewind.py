@@ -3,58 +3,50 @@
     1 check    while the pipeline runs, so that a rejected rewind costs no downtime
     2 stop     from here on, the metastore lets nothing start or redefine the pipeline
     3 check    again, since the driver has gone on. An error still releases the pipeline
-    4 store    the plan
-    5 revert   the code, if that was requested
-    6 warn     of the backfills that are undone, until they have run again
-    7 restore  each sink, and then each query's state and offsets
-    8 end      release the pipeline, and start it if it was running
+    4 store    the plan. Then revert the code, if that was requested, and warn of the backfills that are undone
+    5 restore  each sink, and then each query's state and offsets
+    6 start    release the pipeline, and start it if it was running
 
 With `downstream`, each step covers all pipelines that stream from the restored tables. The first one leads, and has the plan.
 
-A rewind that finds a stored plan repeats the steps from 5 on, all of which are idempotent. It may come days later, so
+A rewind that finds a stored plan repeats the steps from 4 on, all of which are idempotent. It may come days later, so
 it first checks the input of every query again.
 """
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
-import structlog
-
-from ops.actions.rewind_columns import hinting_at_columns
-from ops.actions.script_process import ScriptProcess
-from ops.actions.unseen_queries import started_queries
 from ops.drivers import control
 from ops.drivers.own_drivers import require_visible
 from ops.machine.environment import Progress
 from ops.mailbox import client, tables
 from ops.undo.attempt import Attempt, locked
-from ops.undo.neighbours import require_neighbours_unchanged
+from ops.undo.checks import Checks
+from ops.undo.drivers import launch_wanted, releasing_on_error, stop_all
 from ops.undo.plan import Request, RewindPlan, RewindResult
-from ops.undo.planner import (
-    downstream_rows,
-    plan_rewind,
-    require_known,
-    require_possible,
-    require_previewed,
-    require_same_agent,
-)
-from ops.undo.queries import queries_of
+from ops.undo.planner import require_possible, require_previewed, require_same_agent
 from ops.undo.restore import Restore
-from ops.undo.revert import RevertPlan, plan_revert, store_revert
-from ops.undo.scripts import Scripts
-from pipelines.admin.stages import abort_open
+from ops.undo.revert import store_revert
 from pipelines.config.settings import Settings
 from pipelines.metastore.checkpoint_uses import Cause
-from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import require_current, set_desired_state
 from pipelines.metastore.registry import RUNNING, STOPPED, PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.deployment.lineage import query_names
-from statestore.errors import InvalidInput, RollforwardError, Unavailable
+from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 
-log = structlog.get_logger()
+_STEPS = 6
+
+
+class Preview(NamedTuple):
+    """A plan, and its `checks` if they have run on this machine."""
+
+    plan: RewindPlan
+    checks: Checks | None = None
 
 
 def preview(
@@ -65,25 +57,36 @@ def preview(
     on_progress: Progress = lambda _step, _detail: None,
 ) -> RewindPlan:
     """What `rewind` would do. Changes nothing, and raises the same errors, except those that an `--allow` flag lifts."""
+    with previewing(settings, registry, pipeline, request, on_progress, precedes_prompt=False) as (plan, checks):
+        pass
+    return plan if checks is None else replace(plan, remains=checks.remains)
+
+
+@contextmanager
+def previewing(
+    settings: Settings,
+    registry: Registry,
+    pipeline: str,
+    request: Request,
+    on_progress: Progress,
+    *,
+    precedes_prompt: bool = True,
+) -> Iterator[Preview]:
+    """Like `preview`, with scripts that keep running until the block ends."""
     pipeline = _leader(settings, registry, pipeline, request)
     row = registry.pipeline(pipeline)
     request, stored = _continued(row, request)
     if stored is not None:
-        return stored
-    if settings.agent:
+        yield Preview(stored)
+    elif settings.agent:
         action, fields = tables.PLAN_REWIND, request.to_json()
-        return RewindPlan.from_json(client.ask_group(registry, settings.agent, action, pipeline, on_progress, **fields))
-    revert = _checked_revert(settings, registry, row, request, on_progress)
-    with Scripts(settings, registry, _script_after(revert, row, settings, on_progress), on_progress) as scripts:
-        downstream_rows(settings, registry, scripts, request)
-        plan = plan_rewind(settings, registry, scripts, request, revert, on_progress)
-    # A process reports these when it ends. The notices of a revert have the calls that its own check has skipped.
-    checked = [
-        each for each in scripts.processes if revert is None or revert.after is None or each is not scripts.leader
-    ]
-    skipped = dict.fromkeys(f"Notice: {notice}." for each in checked for notice in each.skipped)
-    remains = (*(revert.remains if revert else ()), *(left for each in scripts.processes for left in each.remains))
-    return replace(plan, notes=(*plan.notes, *skipped), remains=tuple(dict.fromkeys(remains)))
+        answer = client.ask_group(registry, settings.agent, action, pipeline, on_progress, **fields)
+        yield Preview(RewindPlan.from_json(answer))
+    else:
+        with Checks(settings, registry, row, request, on_progress, precedes_prompt=precedes_prompt) as checks:
+            checks.downstream(request)
+            plan = checks.plan(request)
+            yield Preview(replace(plan, notes=(*plan.notes, *checks.skipped)), checks)
 
 
 def stop_for_preview(
@@ -108,10 +111,12 @@ def rewind(
     on_progress: Progress = lambda _step, _detail: None,
     *,
     previewed: int | None = None,
+    checks: Checks | None = None,
 ) -> RewindResult:
     """Rewind the pipeline, or finish its interrupted rewind. Raises `InvalidInput` if it is rejected.
 
     previewed: the revision of a plan that the user has confirmed.
+    checks: those of that plan, if they are still open.
     """
     request_id, pipeline = uuid.uuid4().hex, _leader(settings, registry, pipeline, request)
     if settings.agent:
@@ -120,16 +125,15 @@ def rewind(
         answer = client.ask_group(registry, settings.agent, tables.REWIND, name, on_progress, **fields)
         result = RewindResult.from_json(answer)
     else:
-        result = restore_here(settings, registry, pipeline, request, request_id, on_progress, previewed=previewed)
-    pids, failures = {}, []
-    for name in (each.pipeline for each in result.plan.parts):
-        try:
-            pids[name] = _launch_if_wanted(settings, registry, name, on_progress)
-        except Unavailable as error:
-            failures.append(error)
-    if failures:
-        message = f"the pipeline is rewound, but is not running: {failures[0].message}"
-        raise Unavailable(message, **failures[0].fields, hint=failures[0].hint) from failures[0]
+        target = settings, registry, pipeline
+        result = restore_here(*target, request, request_id, on_progress, previewed=previewed, checks=checks)
+    _show_step(on_progress, 6, "start")
+    launches = launch_wanted(settings, registry, [each.pipeline for each in result.plan.parts], on_progress)
+    try:
+        pids = {name: launch.result() for name, launch in launches.items()}
+    except Unavailable as error:
+        message = f"the pipeline is rewound, but is not running: {error.message}"
+        raise Unavailable(message, **error.fields, hint=error.hint) from error
     return replace(result, pid=pids.pop(result.plan.pipeline), downstream_pids=pids)
 
 
@@ -142,59 +146,51 @@ def restore_here(
     on_progress: Progress,
     *,
     previewed: int | None = None,
+    checks: Checks | None = None,
 ) -> RewindResult:
-    """All of a rewind except the launch of the new driver. Repeating a `request_id` never rewinds a second time."""
-    with locked(settings, registry, pipeline) as row:
+    """All of a rewind except the launch of the new driver. Repeating a `request_id` never rewinds a second time.
+
+    checks: those of the preview that the user has just confirmed. While they are current, they count as step 1.
+    """
+    with locked(settings, registry, pipeline) as row, ExitStack() as stack:
         require_previewed(row, previewed)
         previewed_plan = request.previewed_plan
         request, plan = _continued(row, request)
         if plan is not None:
             plan.require_previewed(previewed_plan)
-        revert = _checked_revert(settings, registry, row, request, on_progress, plan)
-        attempt = Attempt(settings, registry, row, request_id)
-        with Scripts(settings, registry, _script_after(revert, row, settings, on_progress), on_progress) as scripts:
-            restore = Restore(settings, registry, attempt, scripts, on_progress)
-            if plan is None:
-                others = downstream_rows(settings, registry, scripts, request)
-            else:
-                others = [scripts[each.pipeline].row for each in plan.downstream]
-                for each in others:
-                    require_same_agent(registry, each.name)
-
-            def checked() -> RewindPlan:
-                found = plan_rewind(settings, registry, scripts, request, revert, on_progress)
-                found.require_previewed(request.previewed_plan, has_revision=previewed is not None)
-                found.require_accepted()
-                if {each.pipeline for each in found.downstream} != {each.name for each in others}:
-                    raise Unavailable(
-                        "the pipelines downstream have changed during the check", hint="repeat the command"
-                    )
-                return found
-
-            if any(_is_running(settings, registry, each) for each in (row, *others)):
-                checked()
+        is_checked = checks is not None and checks.is_current
+        if checks is None or not is_checked:
+            if checks is not None:
+                checks.close()
+            _show_step(on_progress, 1, "check")
+            checks = stack.enter_context(Checks(settings, registry, row, request, on_progress, plan))
+        others = checks.downstream(request) if plan is None else _stored_downstream(registry, plan)
+        rows, attempt = (row, *others), Attempt(settings, registry, row, request_id)
+        restore = Restore(settings, registry, attempt, checks.scripts, on_progress)
+        if not is_checked and any(_is_running(settings, registry, each) for each in rows):
+            _checked(checks, request, others, previewed)
+        with releasing_on_error(settings, registry, attempt, rows, on_progress):
+            _show_step(on_progress, 2, "stop")
             attempt.begin(request, others)
-            try:
-                reach("rewind.begun")
-                for each in (row, *others):
-                    _stop(settings, registry, each, attempt, on_progress)
-                reach("rewind.stopped")
-                if plan is None:
-                    plan = checked()
-                    attempt.store(plan)
-                else:
-                    restore.require_replayable(plan)
-                reach("rewind.planned")
-                if revert is not None:
-                    store_revert(settings, registry, revert)
-                    reach("rewind.reverted")
-                restore.warn(plan)
-                reach("rewind.warned")
-                plan = restore.run(plan)
-            except Exception, KeyboardInterrupt:
-                attempt.give_up()
-                _resume_after_error(settings, registry, [each.name for each in (row, *others)], on_progress)
-                raise
+            reach("rewind.begun")
+            stop_all(settings, registry, rows, attempt, on_progress)
+            reach("rewind.stopped")
+            _show_step(on_progress, 3, "check again")
+            if plan is None:
+                plan = _checked(checks, request, others, previewed)
+                _show_step(on_progress, 4, "store the plan")
+                attempt.store(plan)
+            else:
+                restore.require_replayable(plan)
+            reach("rewind.planned")
+            if checks.revert is not None:
+                store_revert(settings, registry, checks.revert)
+                reach("rewind.reverted")
+            restore.warn(plan)
+            reach("rewind.warned")
+            _show_step(on_progress, 5, "restore")
+            plan = restore.run(plan)
+        checks.close()
         attempt.end()
         reach("rewind.ended")
     return RewindResult(plan)
@@ -262,74 +258,23 @@ def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, Rewi
     return request, None
 
 
-def _checked_revert(
-    settings: Settings,
-    registry: Registry,
-    row: PipelineDefinition,
-    request: Request,
-    on_progress: Progress,
-    stored: RewindPlan | None = None,
-) -> RevertPlan | None:
-    """The revert that is still to be done, if there is one."""
-    if not request.reverts or (stored is not None and not stored.awaits_revert(row)):
-        return None
-    on_progress(row.name, "checking the earlier code")
-    # The rewind discards undelivered rows, so they need not be computable again.
-    with hinting_at_columns(row, request.before_revision):
-        revert = plan_revert(
-            *(settings, registry, row.name),
-            before=request.before_revision,
-            keeps_undelivered=True,
-            allow_differences=request.allow_differences,
-        )
-    if not request.queries or revert.after is None:
-        return revert
-    require_known(request, queries_of(settings, registry, revert.after))
-    on_progress(row.name, "comparing the other queries in both versions")
-    scripts = ScriptProcess(settings, row, on_progress), _script_after(revert, row, settings, on_progress)
-    notices = require_neighbours_unchanged(revert, request.queries, *scripts)
-    remains = (*revert.remains, *(left for each in scripts for left in each.remains))
-    return replace(revert, notices=(*revert.notices, *notices), remains=remains)
+def _show_step(on_progress: Progress, number: int, name: str) -> None:
+    on_progress(f"step {number} of {_STEPS}", name)
 
 
-def _script_after(
-    revert: RevertPlan | None, row: PipelineDefinition, settings: Settings, on_progress: Progress
-) -> ScriptProcess:
-    """The process for the code that will replay. It starts only if a sink or a query needs Spark."""
-    if revert is None or revert.after is None:
-        return ScriptProcess(settings, row, on_progress)
-    variables = None if revert.script is None else revert.script[1].variables
-    return ScriptProcess(settings, revert.after, on_progress, variables)
+def _stored_downstream(registry: Registry, plan: RewindPlan) -> list[PipelineDefinition]:
+    for each in plan.downstream:
+        require_same_agent(registry, each.pipeline)
+    return [registry.pipeline(each.pipeline) for each in plan.downstream]
 
 
-def _stop(
-    settings: Settings, registry: Registry, row: PipelineDefinition, attempt: Attempt, on_progress: Progress
-) -> None:
-    on_progress(row.name, "stopping after the current batch")
-    attempt.require_newest()
-    control.end_running(settings, registry, row.name, on_progress=on_progress)
-    attempt.require_newest()
-    if started_queries(registry.pipeline(row.name)) != started_queries(row):
-        hint = "repeat the command"
-        raise Unavailable("the script has started another query during the check", pipeline=row.name, hint=hint)
-    abort_open(deployed_stages(row), settings)
-
-
-def _launch_if_wanted(settings: Settings, registry: Registry, pipeline: str, on_progress: Progress) -> int | None:
-    if registry.pipeline(pipeline).desired != RUNNING:
-        return None
-    on_progress(pipeline, "starting")
-    return control.launch(settings, registry, pipeline, on_progress=on_progress)
-
-
-def _resume_after_error(
-    settings: Settings, registry: Registry, pipelines: Sequence[str], on_progress: Progress
-) -> None:
-    if registry.pipeline(leader := pipelines[0]).rewind is not None:
-        log.error("the rewind is unfinished", pipeline=leader, hint=f"finish it with `rollforward rewind {leader}`")
-        return
-    for pipeline in pipelines:
-        try:
-            _launch_if_wanted(settings, registry, pipeline, on_progress)
-        except RollforwardError as error:
-            log.error("could not start the pipeline again", pipeline=pipeline, error=str(error))
+def _checked(
+    checks: Checks, request: Request, others: Sequence[PipelineDefinition], previewed: int | None
+) -> RewindPlan:
+    """The plan, if it is what the user has accepted, and stops these `others`."""
+    plan = checks.plan(request)
+    plan.require_previewed(request.previewed_plan, has_revision=previewed is not None)
+    plan.require_accepted()
+    if {each.pipeline for each in plan.downstream} != {each.name for each in others}:
+        raise Unavailable("the pipelines downstream have changed during the check", hint="repeat the command")
+    return plan

@@ -5,15 +5,16 @@ from dataclasses import replace
 from itertools import pairwise
 
 from ops.undo.downstream import Member
-from ops.undo.query_plan import Difference
 from ops.undo.scripts import Scripts
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.backfill.scripts.declarations import by_query, upsert_keys
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.revisions import Revision, key_shapes_of
 from pipelines.plan.key_shape import KeyShape
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.tables.formats import format_named
+from pipelines.undo.calls import Question
+from pipelines.undo.query_plan import Difference
+from pipelines.undo.sink_plan import Effect, SinkPlan
 from statestore.errors import RollforwardError
 from statestore.snapshots.points import REPLACEMENT, STOP, PointEntry, RestorePoint
 
@@ -114,14 +115,11 @@ class KeyComparison:
 
     def _from_running(self, revision: Revision) -> tuple[KeyShape | None, KeyShape | None]:
         """The shapes of the revision and of the replaying code, as both scripts build the query now."""
-        # Imported late, because it loads Spark.
-        from pipelines.admin.replay_checks import keys_of
-
         name = self._record.name
-        if (replaying := self._script.call(name, keys_of, self._key)) is None:
+        if (replaying := self._script.describe(name, Question(key=self._key)).keys) is None:
             return None, None
         row = _only_to_plan(self._deployed, self._script.row, revision)
-        return self._scripts.call_earlier(row, name, keys_of, self._key), replaying
+        return self._scripts.earlier_keys(row, name, self._key), replaying
 
 
 def _only_to_plan(

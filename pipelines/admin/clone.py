@@ -22,7 +22,7 @@ from typing import Any
 from pipelines.admin.clone_script import ScriptClone, ScriptOptions
 from pipelines.admin.clone_sql import clone_sql
 from pipelines.admin.recover_at import one_by_one
-from pipelines.admin.rewind_offsets import ranges_of
+from pipelines.admin.replay_input.query import ranges_of
 from pipelines.admin.stages import StageState, content_of, internal_end, rewrite_of
 from pipelines.config import names
 from pipelines.config.settings import Settings

@@ -13,8 +13,8 @@ from typing import Any
 
 from pipelines.admin.aggregation_corrections import AggregationTable
 from pipelines.admin.corrections import reference_corrections, result_partitions, row_corrections, window_corrections
-from pipelines.admin.replay_ends import replay_ends, undone_points
-from pipelines.admin.rewind_offsets import offsets_again
+from pipelines.admin.replay_input.ends import replay_ends, undone_points
+from pipelines.admin.replay_input.query import offsets_again
 from pipelines.admin.stages import QueryRewrite, StageState, content_of
 from pipelines.config.settings import Settings
 from pipelines.engine.flow.table import ResultRecord, StoredFlowTable

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 
 from pipelines.admin.past_commit import CLONE_HINT, Progress, Rewound, commit_past_batch, require_can_go_back
-from pipelines.admin.rewind_offsets import offsets_again, ranges_of
+from pipelines.admin.replay_input.query import offsets_again, ranges_of
 from pipelines.admin.stages import QueryRewrite, StageState, stages_of
 from pipelines.config.settings import Settings
 from pipelines.delivery.stage import DELIVERY

@@ -27,16 +27,12 @@ def parse_offset(line: str) -> dict[str, Any]:
     return json.loads(line[line.index("{") :]) if "{" in line else {}
 
 
-def is_table_offset(offset: Mapping[str, Any]) -> bool:
-    """Whether a parsed offset is that of a table with versions. Kafka's has an object for each topic."""
-    return isinstance(offset.get("reservoirId"), str)
-
-
 def kafka_offsets(lines: Sequence[str]) -> TopicOffsets:
     """The next offset to read in each partition. If several sources read one, it is the lowest."""
     found: TopicOffsets = {}
     for offset in map(parse_offset, lines):
-        if is_table_offset(offset):
+        # Only Kafka's has an object for each topic.
+        if not all(isinstance(ends, dict) for ends in offset.values()):
             continue
         for topic, ends in offset.items():
             known = found.setdefault(topic, {})

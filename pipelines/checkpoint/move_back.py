@@ -25,9 +25,8 @@ from typing import Any, Protocol
 
 from pyspark.sql import SparkSession
 
-from pipelines.checkpoint.entries import COMMIT_ENTRY, METADATA, OFFSETS, is_table_offset, kafka_offsets, parse_offset
+from pipelines.checkpoint.entries import COMMIT_ENTRY, METADATA, OFFSETS, kafka_offsets, parse_offset
 from pipelines.checkpoint.files import NEW_METADATA, CheckpointFiles
-from pipelines.checkpoint.gaps import Offset, with_offset
 from pipelines.checkpoint.source_lines import by_source, label_of
 from pipelines.checkpoint.state import CODEC, STATE
 from pipelines.checkpoint.state_copy import StateCopy
@@ -157,22 +156,20 @@ class MovableCheckpoint:
         """Whether no batch is planned here."""
         return not self._files.numbers("offsets")
 
-    def before_first_batch(
-        self, table_start: Callable[[str, Offset], Offset | None] = lambda _source, _end: None
-    ) -> OffsetEntry | None:
+    def before_first_batch(self, table_start: Callable[[str, str], str | None]) -> OffsetEntry | None:
         """The starting offsets as batch -1, once a batch is planned; None if those of a source are not known.
 
-        Kafka's source stores them. `table_start` gets the key of a table's source and the end of its first batch.
+        Kafka's source stores them. `table_start` gives the line of any other, from its key and its line in batch 0.
         """
         last = self.planned()
         first = by_source(self._entry(0).offsets if self._files.exists("offsets/0") else ())
         starts = []
         for key, line in by_source(last.offsets).items():
-            name, end = f"sources/{key}/0", parse_offset(first.get(key, ""))
+            name = f"sources/{key}/0"
             if kafka_offsets([line]) and self._files.exists(name):
                 starts.append(line.partition("{")[0] + self._files.lines(name)[-1])
-            elif is_table_offset(end) and (start := table_start(key, end)) is not None:
-                starts.append(with_offset(line, start))
+            elif (start := table_start(key, first.get(key, ""))) is not None:
+                starts.append(start)
             else:
                 return None
         return OffsetEntry(-1, last.version, {**last.metadata, "batchWatermarkMs": 0}, starts)

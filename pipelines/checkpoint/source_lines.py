@@ -4,7 +4,8 @@ Version 1 of the log has a line for each source, in the order of the query's pla
 each line begins with a key: the source's position in the plan, or its name if the query names its sources.
 """
 
-from collections.abc import Iterable, Sequence
+import json
+from collections.abc import Iterable, Mapping, Sequence
 
 NOT_BEGUN = "-"
 
@@ -38,3 +39,8 @@ def source_keys(names: Sequence[str], lines: Sequence[str]) -> list[str]:
 def unread_line(key: str, *, has_label: bool) -> str:
     """The line of a source that has read nothing."""
     return f"{key}:{NOT_BEGUN}" if has_label else NOT_BEGUN
+
+
+def with_offset(line: str, offset: Mapping[str, object]) -> str:
+    """A source's line with another offset."""
+    return line.partition("{")[0].removesuffix("-") + json.dumps(offset, separators=(",", ":"))

@@ -35,8 +35,6 @@ from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.kafka.admin import Admin
 
-# Marks a line of stderr as progress, for the parent process to show.
-PROGRESS = "rollforward-progress: "
 _MEMORY_POLL_S = 0.5
 _BAR_WIDTH = 20
 

@@ -8,8 +8,8 @@ It has one task and no state. A sink recognizes a retried batch by two values, b
                drop has its own.
 """
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from pipelines.config import names
 from pipelines.delivery.base import Sink
@@ -71,7 +71,11 @@ class DeliveryRunner(SinkRunner):
     """
 
     def __init__(
-        self, stage: Stage, sink: Sink, mark: Callable[[], dict[str, Any] | None] = lambda: None, generation: int = 0
+        self,
+        stage: Stage,
+        sink: Sink,
+        mark: Callable[[], Mapping[str, object] | None] = lambda: None,
+        generation: int = 0,
     ) -> None:
         if not isinstance(stage.definition, dict):
             raise InvariantBroken("a delivery stage has a SQL query as its definition", stage=stage.name)
@@ -90,7 +94,7 @@ class DeliveryRunner(SinkRunner):
     ) -> StagedBatch:
         return self._deliver(batch, attempts, by_spark=False)
 
-    def mark(self) -> dict[str, Any] | None:
+    def mark(self) -> Mapping[str, object] | None:
         return self._mark()
 
     def cancel(self) -> None:

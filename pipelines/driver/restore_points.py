@@ -11,11 +11,10 @@ At a stop, the driver's final snapshots take the place of steps 2 and 3.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
 
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.stage import StageDriver
@@ -171,7 +170,7 @@ class QueryPoints:
             self._first.admin.describe([each.topic for each in self._first.stage.read_inputs.values()])
         )
 
-    def _sink_mark(self) -> dict[str, Any] | None:
+    def _sink_mark(self) -> Mapping[str, object] | None:
         runner = self._stages[-1].version.runner
         mark = runner.mark() if isinstance(runner, SinkRunner) else None
         if mark is not None:

@@ -1,6 +1,7 @@
 """The training run that writes the JVM's class data sharing archive: it runs a small batch, then exits cleanly.
 
-Run it as `python -m pipelines.engine.class_archive_job FILE`. Settings come from the environment. It needs no Kafka.
+Run it as `python -m pipelines.engine.class_archive_job FILE`. It needs no Kafka. Settings come from the
+environment, where `class_archive` may name the base archive that FILE extends.
 """
 
 import sys
@@ -12,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from pipelines.config.settings import load_settings
+from pipelines.config.settings import Settings, load_settings
 from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
 from pipelines.engine.record_size import ANY
@@ -55,11 +56,14 @@ def train(session: SparkSession) -> None:
         job.run(session, batch, _Committed(StateAccess(query.name, 0, 0, ()), KafkaConfig(""), trial=True))
 
 
-def main() -> None:
-    target = Path(sys.argv[1])
-    settings = load_settings().model_copy(update={"class_archive": None, "spark_conf": _writes(target)})
-    session = start_session(settings, "class archive", target.parent)
-    train(session)
+def training_settings() -> Settings:
+    """Those whose JVM writes the archive that the arguments name."""
+    options = f"-XX:ArchiveClassesAtExit={sys.argv[1]}"
+    return load_settings().model_copy(update={"spark_conf": {"spark.driver.extraJavaOptions": options}})
+
+
+def end(session: SparkSession) -> None:
+    """Let the JVM write the archive."""
     jvm = launched_process()
     session.stop()
     # The JVM exits when its standard input closes, and writes the archive as it exits.
@@ -68,8 +72,11 @@ def main() -> None:
     jvm.wait(_TIMEOUT_S)
 
 
-def _writes(target: Path) -> dict[str, str]:
-    return {"spark.driver.extraJavaOptions": f"-XX:ArchiveClassesAtExit={target}"}
+def main() -> None:
+    """Entry point."""
+    session = start_session(training_settings(), "class archive", Path(sys.argv[1]).parent)
+    train(session)
+    end(session)
 
 
 if __name__ == "__main__":

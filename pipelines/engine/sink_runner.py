@@ -1,7 +1,8 @@
 """The base of runners that write to something other than Kafka."""
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from pipelines.engine.attempt import ServerAttempts
 from pipelines.engine.batch_input import Batch
@@ -42,7 +43,7 @@ class SinkRunner(ABC):
         """Write the batch to the sink without Spark. It is called instead of `run` if the sink `is_local`."""
         raise InvariantBroken("this sink needs Spark")
 
-    def mark(self) -> dict[str, Any] | None:
+    def mark(self) -> Mapping[str, object] | None:
         """What the sink holds now, between two triggers, as JSON; None if a rewind cannot restore it."""
         return None
 

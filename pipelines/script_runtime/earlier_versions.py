@@ -5,18 +5,14 @@ A script takes over its process, so each version runs in a child process: `pipel
 """
 
 import json
-import pickle
-import subprocess
-import sys
-import tempfile
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import structlog
 
 from pipelines.config.settings import Settings
+from pipelines.host.child import Child, ChildEnded
 from pipelines.host.child_environment import child_environment
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.pipeline_body import PipelineBody
@@ -29,7 +25,7 @@ from statestore.failpoints import reach
 
 log = structlog.get_logger()
 NOT_REACHED = "the script did not start the query"
-_POLL_S = 0.2
+_WORKER = "pipelines.script_runtime.finisher:FinishWorker"
 
 
 class EarlierVersions:
@@ -101,18 +97,12 @@ class EarlierVersions:
             if are_for_installed_spark(jars):
                 settings = settings.model_copy(update={"spark_jars": jars})
         log.info("finishing a batch with the previous version", revision=row.revision, queries=sorted(stages))
-        with tempfile.NamedTemporaryFile("r") as result:
-            command = [sys.executable, "-m", "pipelines.script_runtime.finisher", result.name]
-            # The child exits when its stdin closes, so it does not outlive this process.
-            with subprocess.Popen(command, stdin=subprocess.PIPE, env=child_environment()) as child:
-                assert child.stdin is not None
-                child.stdin.write(pickle.dumps((row, settings, stages, runs_others)))
-                child.stdin.flush()
+        try:
+            with Child(_WORKER, (row, settings, stages, runs_others), child_environment()) as child:
                 reach("earlier.spawned")
-                while child.poll() is None and not self._is_stopping():
-                    with suppress(subprocess.TimeoutExpired):
-                        child.wait(_POLL_S)
-            return result.read() or (f"its process exited with code {child.returncode}" if child.returncode else "")
+                return str(child.result(is_cancelled=self._is_stopping))
+        except ChildEnded as ended:
+            return f"its process exited with code {ended.exit_code}"
 
     def _jars_file(self, code: str) -> Path:
         return script_folder(self._settings.home, self._row.name) / f"jars-{code[:16]}.json"

@@ -1,13 +1,5 @@
-"""The process that exports a query to Spark. It runs the stored script until that starts the query, and no further.
+"""The process that exports a query to Spark. It runs the stored script until that starts the query, and no further."""
 
-The request comes on stdin, and the process exits when that closes. Progress and then the outcome are pickled to the file
-descriptor that the argument names.
-"""
-
-import os
-import pickle
-import sys
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -19,11 +11,13 @@ from pipelines.checkpoint.export import LastBatch, NewCheckpoint
 from pipelines.checkpoint.position import SourceOffsets
 from pipelines.config.settings import Settings
 from pipelines.delivery.local_paths import require_shared
+from pipelines.host.child import Worker, report_progress
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.metastore.statement import Job, add_query
 from pipelines.script_runtime.hosting.creations import remains_notices
+from pipelines.script_runtime.hosting.failures import masked_error
 from pipelines.script_runtime.idle_script import IdleScript
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.shared_checkpoints import SharedCheckpoints
@@ -34,7 +28,7 @@ from pipelines.scripts.deployment.notices import merged
 from pipelines.scripts.spark_state.export import STEPS, QueryExport, not_exportable
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.query import root_cause
-from pipelines.spark import child_process
+from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.hadoop import Folder
@@ -169,22 +163,26 @@ def _source_offsets(frame: DataFrame, compiled: CompiledQuery, point: ExportPoin
         yield offsets
 
 
-def main() -> None:
-    """Entry point of the process."""
-    logs.json_to_stderr()
-    request: ExportRequest = pickle.load(sys.stdin.buffer)
-    replies = os.fdopen(int(sys.argv[1]), "wb", buffering=0)
-    os.set_inheritable(replies.fileno(), False)
-    exporter = Exporter(request, lambda step, detail: pickle.dump((step, detail), replies))
-    logs.mask_with(exporter.secrets.masked)
-    child_process.end_with_parent(exporter.work, exporter.remove_created)
-    try:
-        with logs.only_warnings():
-            pickle.dump(exporter.run(), replies)
-    except RollforwardError as error:
-        pickle.dump(exporter.idle.masked(error), replies)
-    except Exception:
-        logs.write_text(exporter.secrets.masked(traceback.format_exc()))
-    finally:
-        exporter.remove_created()
-        child_process.end(exporter.work)
+class ExportWorker(Worker):
+    """The child process."""
+
+    def __init__(self, request: ExportRequest) -> None:
+        logs.json_to_stderr()
+        self._exporter = Exporter(request, report_progress)
+        logs.mask_with(self.masked)
+
+    def run(self) -> Exported:
+        try:
+            with logs.only_warnings():
+                return self._exporter.run()
+        except RollforwardError as error:
+            raise masked_error(error, self._exporter.secrets) from None
+
+    def close(self) -> None:
+        try:
+            self._exporter.remove_created()
+        finally:
+            jvm.discard(self._exporter.work)
+
+    def masked(self, text: str) -> str:
+        return self._exporter.secrets.masked(text)

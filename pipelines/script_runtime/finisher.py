@@ -1,21 +1,17 @@
 """The process in which an earlier version of a script finishes the batches that it began, and plans no others.
 
-It is a driver without a heartbeat: its parent is the pipeline's driver. The request comes on stdin, and an error is
-written to the file that the argument names.
+It is a driver without a heartbeat: its parent is the pipeline's driver.
 """
 
-import os
-import pickle
-import sys
 import threading
 from collections.abc import Mapping
 from contextlib import closing
-from pathlib import Path
 
 from pyspark.sql import DataFrame
 from pyspark.sql.streaming import DataStreamWriter
 
 from pipelines.config.settings import Settings
+from pipelines.host.child import Worker
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.script_runtime.driver import ScriptDriver
 from pipelines.script_runtime.earlier_versions import NOT_REACHED
@@ -112,29 +108,15 @@ class Finisher(ScriptDriver):
         threading.Event().wait()
 
 
-def main() -> None:
-    """Entry point of the process that finishes an earlier version's batches.
+class FinishWorker(Worker):
+    """The child process. Its result is that of `Finisher.finish`."""
 
-    It exits when they are done, or at once when stdin closes.
-    """
-    logs.json_to_stderr()
-    result = Path(sys.argv[1])
-    row, settings, stages, runs_others = pickle.load(sys.stdin.buffer)
-    parent = os.dup(0)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    def __init__(
+        self, row: PipelineDefinition, settings: Settings, stages: Mapping[str, int], runs_others: bool
+    ) -> None:
+        logs.json_to_stderr()
+        self._row, self._settings, self._stages, self._runs_others = row, settings, stages, runs_others
 
-    def exit_with_parent() -> None:
-        os.read(parent, 1)
-        os._exit(1)
-
-    threading.Thread(target=exit_with_parent, daemon=True, name="parent").start()
-    with closing(Registry(settings.metastore)) as registry:
-        error = Finisher(row, settings, registry, stages, runs_others=runs_others).finish()
-    result.write_text(error)
-    sys.stdout.flush()
-    # The script's threads must not keep the process.
-    os._exit(0)
-
-
-if __name__ == "__main__":
-    main()
+    def run(self) -> str:
+        with closing(Registry(self._settings.metastore)) as registry:
+            return Finisher(self._row, self._settings, registry, self._stages, runs_others=self._runs_others).finish()

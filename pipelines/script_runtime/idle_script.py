@@ -80,11 +80,6 @@ class IdleScript:
         """The script's error, with a hint at the skipped calls that may have caused it."""
         return self.deletions.explained(error, self.secrets.masked)
 
-    def masked(self, error: RollforwardError) -> RollforwardError:
-        """The error without secrets. Spark's errors and column names can hold a script's literals."""
-        fields = {name: self.secrets.masked(str(value)) for name, value in error.fields.items()}
-        return type(error)(error.message, **fields, hint=error.hint)
-
     def _run_script(self) -> None:
         script, settings, name = self.script, self._settings, self._row.name
         with closing(Registry(settings.metastore)) as registry:

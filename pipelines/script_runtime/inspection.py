@@ -34,9 +34,11 @@ from pipelines.script_runtime.hosting.context import ScriptContext
 from pipelines.script_runtime.hosting.creations import Creations, remains_notices
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.hosting.deployed_checkpoints import require_intended_starts, require_usable_checkpoint
+from pipelines.script_runtime.hosting.failures import masked_error
 from pipelines.script_runtime.hosting.host import Host
 from pipelines.script_runtime.hosting.intercept import intercept_process, intercept_queries
 from pipelines.script_runtime.hosting.later_queries import later_start
+from pipelines.script_runtime.hosting.process_state import ProcessState
 from pipelines.script_runtime.hosting.restarts import (
     discards_checkpoint,
     overwrite_notices,
@@ -80,6 +82,7 @@ from pipelines.scripts.deployment.time_zone import TZ, local_zone, use_zone
 from pipelines.scripts.deployment.variable_reads import VariableReads
 from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
+from pipelines.spark.java import is_stopped
 from pipelines.tables.writer import Writer
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.runtime import logs
@@ -148,7 +151,8 @@ class Inspector:
         self._obstacles: dict[str, str] = {}
         self._unsafe: dict[str, str] = {}
         self._cores = 0
-        self._has_late_start = False
+        self._has_late_start = self._has_failed = False
+        self._at_last_start: ProcessState | None = None
         self._rejected: RollforwardError | None = None
         self._first: tuple[Bundle, Script, Planner] | None = None
         self._files = ProjectFiles(request, deployed, settings.home, self.work)
@@ -165,13 +169,31 @@ class Inspector:
         try:
             found = self._examine()
         except BaseException:
-            self.creations.keeps_empty = False
-            for notice in remains_notices(self._remove_created()):
-                logs.write_text(f"warning: {notice}\n")
+            self.take_back()
             raise
         remains = self._remove_created()
         kept = tuple(map(self._secrets.masked, self.creations.kept()))
         return replace(found, notices=(*found.notices, *remains_notices(remains)), remains=remains, kept=kept)
+
+    @property
+    def secrets(self) -> variables.Secrets:
+        """Those that the script is known to hold."""
+        return self._secrets
+
+    def take_back(self) -> None:
+        """Remove all that the script has created, and warn of what remains. Another thread may be in `run`."""
+        self.creations.keeps_empty = False
+        for notice in remains_notices(self._remove_created()):
+            logs.write_text(f"warning: {notice}\n")
+
+    def live_queries(self) -> dict[str, tuple[DataFrame, PlannedQuery]]:
+        """After the `run` for a revert, its queries. There are none unless all is as it was when the last one started."""
+        if self._has_failed or self.creations.has_any or any(is_stopped(each.sparkSession) for each in self._frames):
+            return {}
+        if self._at_last_start is None or not self._at_last_start.still_holds():
+            return {}
+        started = zip(self._frames, self._planned, strict=True)
+        return {planned.record.name: (frame, planned) for frame, planned in started}
 
     def _remove_created(self) -> tuple[str, ...]:
         return tuple(map(self._secrets.masked, self.creations.remove()))
@@ -184,6 +206,7 @@ class Inspector:
         with self._lock:
             self._paused.set()
         error = host.error
+        self._has_failed = error is not None
         if self._rejected is not None:
             # Even if the script has caught it. A skipped write to Kafka might have created a missing topic.
             is_of_topic = self._deletions.has_skipped(f"topic {self._rejected.fields.get('topic')}")
@@ -215,9 +238,7 @@ class Inspector:
         try:
             imports = self._import.run(script_sets_tz=self._jvm_tz != self._given_tz)
         except InvalidInput as rejected:
-            # Spark's errors and column names can hold a script's literals.
-            fields = {name: self._secrets.masked(str(value)) for name, value in rejected.fields.items()}
-            raise InvalidInput(rejected.message, **fields, hint=rejected.hint) from None
+            raise masked_error(rejected, self._secrets) from None
         self._notices += self._import.notices
         bundle, script, _ = self._first
         values = self._variables(bundle)
@@ -373,6 +394,8 @@ class Inspector:
             self._option_notices.append(ansi)
         live = LiveQuery(self._queries, planned.record, writer.query_name, planned.record.name)
         self._queries.add(live)
+        if self._request.is_rewound:
+            self._at_last_start = ProcessState([each.sparkSession for each in self._frames])
         return live
 
     def _declares_backfills(self, script: Script) -> bool:

@@ -1,9 +1,11 @@
 """Folders on any file system that Spark can write, through Hadoop's client in the JVM."""
 
 import re
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -31,9 +33,20 @@ class Folder:
         self._fs = given.getFileSystem(session._jsparkSession.sessionState().newHadoopConfWithOptions(extra))
         self._root: str = self._fs.makeQualified(given).toString().rstrip("/")
 
+    @property
+    def file_system(self) -> Any:
+        """Hadoop's `FileSystem`."""
+        return self._fs
+
     def url(self, name: str = "") -> str:
         """The URL of a file or subfolder, with the file system's scheme; the folder's own URL if `name` is empty."""
         return f"{self._root}/{name}" if name else self._root
+
+    def below(self, name: str) -> Folder:
+        """A subfolder."""
+        folder = copy(self)
+        folder._root = self.url(name)
+        return folder
 
     def encoded(self, path: str) -> str:
         """A path or a result of `url` in the percent-encoded form that the logs of sinks hold."""
@@ -124,6 +137,16 @@ class Folder:
             stream.write(content)
         finally:
             stream.close()
+
+    def try_write(self) -> None:
+        """Create an empty hidden file, and delete it, with the folder if that was missing. Raises the file system's error."""
+        name, was_there = f".{OWN_FOLDER}-{uuid.uuid4().hex}.tmp", self.exists("")
+        self.write(name)
+        # A Delta table works in a bucket that allows no deletions.
+        with suppress(JavaError):
+            self.delete(name)
+            if not was_there:
+                self._fs.delete(self.path(""), False)
 
     def upload(self, file: Path, name: str) -> None:
         """Move a local file into the folder. A crash can leave part of the content."""

@@ -82,6 +82,7 @@ _MAIN = "org.apache.spark.deploy.SparkSubmit"
 _launching = threading.Lock()
 _launched: Future[None] | None = None
 _ended = False
+_jit = JIT
 
 
 def spark_conf(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OPTIONS) -> SparkConf:
@@ -201,6 +202,21 @@ def remove_files(work: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+def discard(work: Path) -> None:
+    """Kill the JVM of a child process that is about to exit, and remove its files."""
+    end()
+    remove_files(work)
+
+
+def use_quick_compiler() -> None:
+    """Call this before the launch of a JVM that lives for a minute and plans more than it computes.
+
+    Without the optimizing compiler, it needs a third less CPU time to its first row.
+    """
+    global _jit
+    _jit = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=128m"
+
+
 def driver_host(settings: Settings) -> str:
     """The driver's address as Spark wants it: one of IPv6 is in brackets."""
     host = settings.spark_driver_host
@@ -211,7 +227,7 @@ def _options(settings: Settings, work: Path, session: Mapping[str, str] = SQL_OP
     options = {
         "spark.driver.extraJavaOptions": JAVA_OPTIONS,
         # These go into defaultJavaOptions, so that `spark_conf` can set extraJavaOptions without losing them.
-        "spark.driver.defaultJavaOptions": f"{JIT} {STACK} {_shared_classes(settings)}",
+        "spark.driver.defaultJavaOptions": f"{_jit} {STACK} {_shared_classes(settings)}",
         "spark.driver.memory": settings.spark_driver_memory,
         "spark.driver.host": driver_host(settings),
         "spark.driver.bindAddress": driver_host(settings),

@@ -2,16 +2,16 @@
 
 from dataclasses import replace
 
-from pipelines.tables.base import TABLES, Mark
+from pipelines.tables.base import TABLES, SinkMark, is_of_function
 from statestore.snapshots.points import PointStore
 
 
-def add_table_marks(store: PointStore, batch: int, sink: Mark | None) -> None:
+def add_table_marks(store: PointStore, batch: int, sink: SinkMark | None) -> None:
     """`sink` is a mark that was taken after this batch, and before any later call. The batch must have a point."""
-    if sink is None or TABLES not in sink:
+    if sink is None or not is_of_function(sink):
         return
     point = store.read([each for each in store.entries() if each.batch == batch][-1])
-    if point.sink is not None and TABLES not in point.sink:
+    if point.sink is not None and not is_of_function(point.sink):
         return
     known = [] if point.sink is None else point.sink[TABLES]
     if added := [each for each in sink[TABLES] if all(each["location"] != old["location"] for old in known)]:

@@ -1,9 +1,9 @@
 """The interface of every format. `open.py` chooses the implementation."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, NotRequired, Protocol, TypedDict, TypeIs, cast
 
 from pipelines.config.masking import without_secrets
 from pipelines.tables.writer import Writer
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from pyspark.sql.types import StructType
 
     from pipelines.checkpoint.files import CheckpointFiles
+    from pipelines.spark.hadoop import Folder
     from pipelines.tables.appenders import Appenders
     from pipelines.tables.arrow.parquet import DataFile
     from pipelines.tables.batch import Delivery
@@ -22,17 +23,66 @@ if TYPE_CHECKING:
     from pipelines.tables.summary import TableSummary
     from pipelines.tables.writes.base import Call, FrameTarget, Write
 
-# What a sink held at a restore point, as JSON. Every mark has "log", "url" and the query's "identity".
-Mark = Mapping[str, Any]
-# A field that a sink's mark gains when its point is read: the ids of the query's other checkpoints on Spark.
-OTHER_IDENTITIES = "other_identities"
-# A field that the mark of a function's table gains for a check or a restore: the `stamps` of its `Owner`.
-OWN_STAMPS = "own_stamps"
-# The mark of a function has its "identity", and in this field the mark of each declared table.
-TABLES = "tables"
+OTHER_IDENTITIES: Final = "other_identities"
+OWN_STAMPS: Final = "own_stamps"
+TABLES: Final = "tables"
 LATER_POINT = "choose a later time, or correct the rows with `rollforward backfill`"
 # Commits the files of a batch, which are given by their names in the sink's folder.
 CommitFiles = Callable[[Mapping[str, "DataFile"]], None]
+
+
+class MarkFields(TypedDict, total=False):
+    """A format's own fields of a mark. Delta has the first three, and Spark's file sink the others."""
+
+    table: str
+    version: int
+    is_catalog_managed: bool
+    files: int
+    digest: str
+    last: int
+    change: int
+    batch: int | None
+
+
+class MarkOwner(TypedDict, total=False):
+    """What a mark says about its query. A point stores only the `identity`, under which the query writes.
+
+    other_identities: the ids of its other checkpoints on Spark. They are added when the point is read.
+    own_stamps: for a function's table, the `stamps` of its `Owner`. They are added for a check or a restore.
+    replayed: what a check has added of the replay's columns; see `replayed.py`.
+    """
+
+    identity: str
+    other_identities: Sequence[str]
+    own_stamps: Sequence[str]
+    replayed: Mapping[str, Any]
+
+
+class Mark(MarkFields, MarkOwner):
+    """What a table or folder held at a restore point, as JSON. Only that of a function's table has a `location`."""
+
+    log: str
+    url: str
+    location: NotRequired[str]
+
+
+class FunctionMark(MarkOwner):
+    """What the declared tables of a function held. Their marks lack the fields of the owner."""
+
+    tables: Sequence[Mark]
+
+
+SinkMark = Mark | FunctionMark
+
+
+def is_of_function(mark: SinkMark) -> TypeIs[FunctionMark]:
+    """Whether the mark of a query's sink has those of a function's tables."""
+    return TABLES in mark
+
+
+def owner_of(mark: FunctionMark) -> MarkOwner:
+    """The fields that each of the function's tables needs for a check or a restore."""
+    return cast("MarkOwner", {name: value for name, value in mark.items() if name != TABLES})
 
 
 @dataclass(frozen=True)
@@ -77,7 +127,7 @@ class Checked:
 class Restorable(Protocol):
     """A sink's folder or table. `owner` is "pipeline/query", and `checkpoint` is that of a query on Spark."""
 
-    def mark(self, identity: str, batch: int | None) -> dict[str, Any]:
+    def mark(self, identity: str, batch: int | None) -> MarkFields:
         """The format's own fields of a mark. It leaves out the batches that a query on Spark wrote after `batch`."""
         ...
 
@@ -91,6 +141,10 @@ class Restorable(Protocol):
 
     def warnings(self) -> list[str]:
         """What a rewind's plan says of the limits and side effects of `restore`."""
+        ...
+
+    def written_folders(self) -> list[Folder]:
+        """Those in which `restore` creates files."""
         ...
 
     def has_changed(self, mark: Mark, checkpoint: str | None) -> bool:

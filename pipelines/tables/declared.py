@@ -1,6 +1,6 @@
 """A table that `--writes` or `--reads` names, in the session of the script. Only Delta tables can be written."""
 
-from typing import Any
+from typing import cast
 
 from pyspark.sql import SparkSession
 
@@ -44,12 +44,12 @@ class DeclaredTable:
         """Why no rewind can restore it; empty if one can."""
         return self.why_not_delta() or DeltaTable(self._session, self._spec).why_not_restorable()
 
-    def mark(self) -> dict[str, Any]:
+    def mark(self) -> Mark:
         """What it holds now."""
         # Without a batch, the mark needs no writer's id.
         fields = DeltaTable(self._session, self._spec).restorable().mark("", None)
         url = without_secrets(Folder(self._session, self._path()).url())
-        return {"log": CommitLog.DELTA.value, "url": url, **fields}
+        return cast("Mark", {"log": CommitLog.DELTA.value, "url": url, **fields})
 
     def require_only_writer(self, mark: Mark, owner: str) -> None:
         """Raise `InvalidInput` if anyone but the `owner` has changed its rows since the mark."""

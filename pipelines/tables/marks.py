@@ -1,13 +1,13 @@
 """Records what a query's sink holds at a restore point."""
 
-from typing import Any
+from typing import cast
 
 from pyspark.sql import SparkSession
 
 from pipelines.config.masking import without_secrets
 from pipelines.spark.hadoop import Folder
 from pipelines.spark.scala import active
-from pipelines.tables.base import Table
+from pipelines.tables.base import Mark, Table
 from pipelines.tables.catalog import written_location
 from pipelines.tables.formats import CommitLog, format_named
 from pipelines.tables.open import open_sink
@@ -29,7 +29,7 @@ def marked_location(table: Table) -> tuple[CommitLog, str]:
 
 def mark_sink(
     session: SparkSession, writer: Writer, identity: str, *, retention_s: float, batch: int | None = None
-) -> dict[str, Any] | None:
+) -> Mark | None:
     """The mark of a sink; None if it cannot be restored. It also deletes the files removed over `retention_s` ago.
 
     identity: the id under which the query writes.
@@ -44,4 +44,4 @@ def mark_sink(
         sink = table.restorable()
         fields = sink.mark(identity, batch)
         sink.collect(retention_s)
-    return {"log": log.value, "url": without_secrets(url), "identity": identity, **fields}
+    return cast("Mark", {"log": log.value, "url": without_secrets(url), "identity": identity, **fields})

@@ -1,14 +1,15 @@
 """What a restore knows of the columns that the replay will write."""
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
-from pipelines.tables.base import Mark
+from pipelines.tables.base import MarkOwner
 
 # The field that a mark gains for a check. A plan stores it with the mark, so that the restore decides in the same way.
-_FIELD = "replayed"
+_FIELD: Final = "replayed"
 
 
 class Doubt(StrEnum):
@@ -33,14 +34,14 @@ class Replayed:
     is_other_code: bool = False
 
     @classmethod
-    def of(cls, mark: Mark) -> Replayed:
+    def of(cls, mark: MarkOwner) -> Replayed:
         """What `added_to` has put into the mark. Without that, the replay writes no other types."""
         stored = mark.get(_FIELD, {})
         doubt = stored.get("doubt")
         partitions = tuple(stored.get("partitions", ()))
         return cls(doubt and Doubt(doubt), stored.get("columns"), partitions, stored.get("is_other_code", False))
 
-    def added_to(self, mark: Mark) -> dict[str, Any]:
+    def added_to[Marked: MarkOwner](self, mark: Marked) -> Marked:
         """The mark with this, as JSON."""
         fields = {
             "doubt": self.doubt and self.doubt.value,
@@ -48,5 +49,7 @@ class Replayed:
             "partitions": list(self.partitions),
             "is_other_code": self.is_other_code,
         }
-        stored = {name: value for name, value in fields.items() if value}
-        return {**mark, _FIELD: stored} if stored else dict(mark)
+        changed = copy(mark)
+        if stored := {name: value for name, value in fields.items() if value}:
+            changed[_FIELD] = stored
+        return changed

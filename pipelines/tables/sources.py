@@ -1,11 +1,10 @@
 """A table as the source or the static side of a streaming query, for the formats that `has_versions`.
 
-An offset is the JSON that Spark logs for such a source. An index is the JVM's `FileIndex` in a plan.
+An index is the JVM's `FileIndex` in a plan.
 """
 
 import math
 import re
-import sys
 from collections.abc import Collection, Mapping
 from functools import cached_property
 from typing import Any
@@ -13,20 +12,20 @@ from typing import Any
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.checkpoint import gaps
-from pipelines.checkpoint.gaps import Gap, Offset
 from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from pipelines.tables.delta import source as delta
+from pipelines.tables.delta.log import CommitCache as CommitCache
 from pipelines.tables.delta.log import DeltaLog, existing_log
 from pipelines.tables.delta.log import needs_name as needs_name
+from pipelines.tables.delta.log import pinned_versions as pinned_versions
+from pipelines.tables.delta.offsets import Gap as Gap
+from pipelines.tables.delta.offsets import TableOffset as TableOffset
 from pipelines.tables.delta.undone import gaps_from, undone_by_restore
 from pipelines.tables.formats import CommitLog, format_named
 from statestore.errors import InvalidInput
 
-# Stands for a source's last offset if no checkpoint has it: the query may have read all of the table.
-WHOLE_TABLE = {"reservoirVersion": sys.maxsize}
 _DESCRIPTION = re.compile(r"DeltaSource\[(.+)\]")
 _VERSION, _TIMESTAMP = "startingversion", "startingtimestamp"
 FILE_SYSTEM_OPTIONS = ("fs.", "dfs.")
@@ -49,22 +48,23 @@ class SourceTable:
             raise InvalidInput(reason, table=without_secrets(path)) from error
         self._flags = flags
 
-    def has(self, offset: Offset) -> bool:
+    def has(self, offset: TableOffset) -> bool:
         """Whether the offset is of this table, and not of another, or of one that was here before."""
-        return bool(self._id == offset["reservoirId"])
+        return bool(self._id == offset.table_id)
 
-    def why_unreadable(self, start: Offset, end: Offset, kept: Mapping[str, int]) -> str:
+    def why_unreadable(self, start: TableOffset, end: TableOffset | None, kept: Mapping[str, int]) -> str:
         """Why the query cannot read all between these two offsets again; empty if it can.
 
+        end: None if the query may have read all of the table.
         kept: by table id, the version after which the same rewind undoes all others.
         """
         assert self._log is not None
-        return delta.why_unreadable(self._log, self._flags, start, end, kept.get(start["reservoirId"]))
+        return delta.why_unreadable(self._log, self._flags, start, end, kept.get(start.table_id))
 
-    def expiry_ms(self, offset: Offset) -> int | None:
+    def expiry_ms(self, offset: TableOffset) -> int | None:
         """From when the table may delete the log that follows the offset; None if it never does."""
         assert self._log is not None
-        return delta.log_expiry_ms(self._log, next_version(offset))
+        return delta.log_expiry_ms(self._log, offset.version)
 
 
 class TableStream:
@@ -79,36 +79,34 @@ class TableStream:
         own = {name: value for name, value in self._options.items() if name.startswith(FILE_SYSTEM_OPTIONS)}
         return DeltaLog(self._session, path=self.path, options=own)
 
-    def start(self, first_end: Offset) -> Offset | None:
+    def start(self, first_end: TableOffset) -> TableOffset | None:
         """Where the query began, given the end of its first batch; None if its options do not say."""
         given = self._options.get(_VERSION, "").strip()
         if given.isdecimal():
-            return gaps.before(first_end["reservoirId"], int(given))
+            return TableOffset(first_end.table_id, int(given))
         if given or _TIMESTAMP in self._options:
             return None
         # Delta itself derives the version of the initial content in this way.
-        return gaps.before_content(
-            first_end["reservoirId"], next_version(first_end) - (not first_end["isStartingVersion"])
-        )
+        return TableOffset.before_content(first_end.table_id, first_end.version - (not first_end.is_content))
 
-    def gaps_ahead(self, offset: Offset) -> list[Gap]:
-        """The undone versions that the query has not passed, oldest first. Before its first batch, `offset` is empty."""
-        if offset:
-            return [gap for gap in gaps_from(self._log, next_version(offset)) if not gap.is_passed(offset)]
+    def gaps_ahead(self, offset: TableOffset | None) -> list[Gap]:
+        """The undone versions that the query has not passed, oldest first. Before its first batch, `offset` is None."""
+        if offset is not None:
+            return [gap for gap in gaps_from(self._log, offset.version) if not gap.is_passed(offset)]
         first = self._starting_version()
         return [] if first is None else gaps_from(self._log, first)
 
-    def has(self, offset: Offset) -> bool:
-        """Whether the offset is of this table, and not of another source, or of a table that was here before."""
-        return bool(offset.get("reservoirId") == self.table_id())
+    def has(self, offset: TableOffset) -> bool:
+        """Whether the offset is of this table, and not of another, or of one that was here before."""
+        return offset.table_id == self.table_id()
 
     def table_id(self) -> str:
         """The id by which offsets name the table."""
         return str(self._log.snapshot().metadata().id())
 
-    def read_until_ms(self, offset: Offset) -> int:
+    def read_until_ms(self, offset: TableOffset) -> int:
         """When the newest version that the query has read was written; 0 if that is not known."""
-        return (offset and delta.commit_time_ms(self._log.folder, gaps.last_read(offset))) or 0
+        return delta.commit_time_ms(self._log.folder, offset.last_read) or 0
 
     def _starting_version(self) -> int | None:
         if (given := self._options.get(_VERSION, "").strip()).isdecimal():
@@ -127,11 +125,6 @@ def undone_after(session: SparkSession, path: str, marked: int) -> tuple[str, in
     return None if undone is None else (str(log.snapshot().metadata().id()), *undone)
 
 
-def next_version(offset: Offset) -> int:
-    """The first version that is not wholly read."""
-    return int(offset["reservoirVersion"])
-
-
 def starts_at_end(format_name: str, options: Mapping[str, str]) -> bool:
     """Whether a stream without a checkpoint leaves out the rows that are there. One of an unknown format may."""
     found = format_named(format_name)
@@ -146,11 +139,11 @@ def unread_since(session: SparkSession, progress: Mapping[str, Any]) -> float | 
     Infinite if there is none, or if it has no versions. None while it reads the rows that the table had at first.
     """
     found = _DESCRIPTION.fullmatch(progress["description"])
-    if found is None or not (end := progress["endOffset"]):
+    if found is None or (end := TableOffset.from_json(progress["endOffset"] or {})) is None:
         return math.inf
-    if end["isStartingVersion"]:
+    if end.is_content:
         return None
-    written_ms = delta.commit_time_ms(Folder(session, found[1]), next_version(end))
+    written_ms = delta.commit_time_ms(Folder(session, found[1]), end.version)
     return math.inf if written_ms is None else written_ms / 1000
 
 

@@ -42,7 +42,7 @@ class RestorePoint:
     batch: the last finished batch; -1 before the first.
     revision: no later revision of the pipeline has computed any of this version. 0 if none has.
     stages, plans, topics: on the engine, each stage's position, the hash of its plan and the id of its batches topic.
-    position: on Spark, the query's place in its checkpoint, as JSON.
+    position: on Spark, the query's place in its checkpoint, as JSON. `plans` may have the hash of the plan of its state.
     sink: what the sink held, as JSON. None if the sink cannot be restored.
     """
 

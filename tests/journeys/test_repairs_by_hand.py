@@ -65,7 +65,7 @@ def test_a_sql_pipeline_is_repaired_by_hand(user, broker):
     assert "would come twice" in user.read(f"{undo} --yes", code=1)
     assert "Rewind sales?" in user.run(f"{undo} --allow-repeats", answer="n\n", code=1)
     assert before == everything()
-    assert "Rewound sales. It is running again" in user.run(f"{undo} --allow-repeats", answer="y\n")
+    assert "Rewound sales. It is running again" in user.run(f"{undo} --allow-repeats --stop", answer="y\n")
     user.await_equal(({"north": 5, "south": 2}, ["beans", "mugs", "mugs"]), lambda: (totals(), bulk()))
 
     # A rewind of one query to a time takes its table back. A recovery to a batch leaves the rows to the replay.

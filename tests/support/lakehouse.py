@@ -7,13 +7,14 @@ from unittest.mock import patch
 
 from ops.undo import rewind, scripts
 from ops.undo.plan import Request
-from pipelines.admin.script_query import FoundQuery
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.standing_warnings import StandingWarnings
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.compiler.lineage import with_lineage
 from pipelines.scripts.deployment.definition import SPARK, Script
 from pipelines.scripts.deployment.lineage import records_of
+from pipelines.undo.found import FoundQuery
+from pipelines.undo.session import UndoSession
 from tests.support.delivery.delta_reader import read_delta
 from tests.support.script_driver import ScriptPipeline
 
@@ -94,12 +95,10 @@ class LakeJob(ScriptPipeline):
         job = Job(replace(script, queries=tuple(records)).to_json(), stages)
         execute(deploy_job(self.name, job, replaces=True), self.settings)
 
-    def call(self, query, function, *arguments):
+    def found(self, query):
         record = self.record(query)
         checkpoint = str(self.checkpoint(query)) if record.engine == SPARK else None
-        return function(
-            FoundQuery(self.row, self.settings, record, self.session, *self._planned[query], checkpoint), *arguments
-        )
+        return FoundQuery(self.row, self.settings, record, self.session, *self._planned[query], checkpoint)
 
     def preview(self, **request):
         return rewind.preview(self.settings, self.registry, self.name, Request(**request))
@@ -108,11 +107,14 @@ class LakeJob(ScriptPipeline):
         return rewind.rewind(self.settings, self.registry, self.name, Request(**request))
 
 
-class _Process(nullcontext):
+class _Process(UndoSession, nullcontext):
     def __init__(self, job):
-        super().__init__(self)
-        self.row, self.call = job.row, job.call
+        UndoSession.__init__(self, job.settings, job.registry, job.row, job.found)
+        nullcontext.__init__(self, self)
         self.skipped, self.remains = [], []
+
+    def start(self):
+        pass
 
 
 class Lakehouse:
@@ -122,8 +124,7 @@ class Lakehouse:
         self.settings = settings.model_copy(update={"snapshot_interval_s": 3600})
         self.session, self.folder, self._prefix = session, folder, prefix
         self._jobs, self._exits = {}, ExitStack()
-        for module in (rewind, scripts):
-            self._exits.enter_context(patch.object(module, "ScriptProcess", self._process))
+        self._exits.enter_context(patch.object(scripts, "ScriptProcess", self._process))
 
     def _process(self, _settings, row, *_others):
         return _Process(self._jobs[row.name])

@@ -1,5 +1,7 @@
 """Runs a pipeline's rewind in the test's process, and interrupts it at its failpoints."""
 
+import os
+import subprocess
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -37,3 +39,14 @@ def require_held(settings, registry, name):
     verdict = verdicts(settings, registry, [name])[name]
     assert "In an unfinished rewind" == verdict.headline
     assert f"`rollforward rewind {name}`" in verdict.cause
+
+
+@contextmanager
+def read_only(folder):
+    """Within the block, nothing can be created in the folder or below it. Permissions alone would not keep root out."""
+    program, deny, allow = ("chattr", "+i", "-i") if os.geteuid() == 0 else ("chmod", "u-w", "u+w")
+    subprocess.run([program, "-R", deny, folder], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run([program, "-R", allow, folder], check=True)

@@ -5,13 +5,14 @@ from contextlib import contextmanager
 from dataclasses import replace
 from unittest.mock import patch
 
-from pipelines.admin.on_spark.points import spark_point_store
-from pipelines.admin.on_spark.rewind import SparkRewind
-from pipelines.admin.rewind_sink import check_marked, restore_marked
-from pipelines.admin.script_query import FoundQuery
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.scripts.deployment.definition import Script
+from pipelines.undo.found import FoundQuery
+from pipelines.undo.on_spark import SparkRewind
+from pipelines.undo.points import spark_point_store
+from pipelines.undo.session import UndoSession
+from pipelines.undo.sinks import check_marked, restore_marked
 from tests.support.script_driver import ScriptPipeline
 
 QUERY = "numbers"
@@ -70,27 +71,26 @@ class SparkJob(ScriptPipeline):
         script = replace(script, code=uuid.uuid4().hex * 2, queries=(replace(script.queries[0], **fields),))
         execute(deploy_job(self.name, Job(script.to_json(), ()), replaces=True), self.settings)
 
-    def call(self, _query, function, *arguments):
+    def found(self, _query=QUERY):
         (record,) = Script.from_json(self.row.script).queries
-        found = FoundQuery(self.row, self.settings, record, self.session, *self._started, str(self.checkpoint))
-        return function(found, *arguments)
+        return FoundQuery(self.row, self.settings, record, self.session, *self._started, str(self.checkpoint))
 
     def forget_frame(self):
         """Make a rewind treat the query as one that the script starts only after its first wait."""
         self._started = None, None
 
     def restore(self, *, removes_rows=True):
-        return SparkRewind(self.row, QUERY, self.settings, self.registry, self.call, removes_rows=removes_rows)
+        return SparkRewind(self.row, QUERY, self.settings, self.registry, removes_rows=removes_rows, found=self.found())
 
     def check(self, point):
         if point.sink:
-            assert self.call(QUERY, check_marked, point.sink)
+            assert check_marked(self.found(), point.sink)
         return self.restore().check(point)
 
     def rewind(self, point, rewind_id="first"):
         if point.sink:
-            self.call(QUERY, restore_marked, point.sink, rewind_id)
-        return self.restore().apply(point)
+            restore_marked(self.found(), point.sink, rewind_id)
+        return self.restore().apply(point, UndoSession(self.settings, self.registry, self.row, self.found))
 
     def numbers(self):
         return sorted(row.n for row in self.session.read.format(self.sink).load(str(self.output)).collect())

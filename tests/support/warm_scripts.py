@@ -1,29 +1,32 @@
 """Lets the product deploy, run and rewind scripts in the test's process, where they all share one warm JVM.
 
-A script normally takes over a process: the deploy's, the driver's or a `ScriptProcess`. Here each is a thread that runs
+A script normally takes over a process: the driver's, or a `Child` of a deploy or a rewind. Here each is a thread that runs
 the same class, without the steps that change a whole process. A script must end with a wait for its queries.
 """
 
 import os
 import pickle
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
+from operator import attrgetter
 from pathlib import Path
 from unittest.mock import patch
 
 from sqlalchemy import update
 
-from ops.actions.script_process import ScriptProcess
 from ops.drivers import control
+from ops.scripts.inspect import InspectWorker
+from ops.undo.script_process import ScriptProcess
 from pipelines.metastore.database import writing
 from pipelines.metastore.registry import DriverRow, Registry
-from pipelines.script_runtime.calls import _Calls
 from pipelines.script_runtime.driver import ScriptDriver
 from pipelines.script_runtime.hosting import program
 from pipelines.script_runtime.hosting.intercept import intercept_queries
 from pipelines.script_runtime.idle_script import IdleScript
 from pipelines.script_runtime.inspection import Inspector
+from pipelines.script_runtime.undo_process import session_of
 from pipelines.scripts.deployment import stored_code
 from statestore.errors import RollforwardError
 from tests.support.waiting import await_
@@ -52,9 +55,13 @@ def _run_stored(row, settings):
     _run_main(bundle)
 
 
+# Only one script at a time can have PySpark's calls intercepted.
+_starting = threading.Lock()
+
+
 class _Inspector(Inspector):
     def run(self):
-        with intercept_queries(self._queries, self._start, self._secrets.learn):
+        with _starting, intercept_queries(self._queries, self._start, self._secrets.learn):
             return super().run()
 
     def _main(self):
@@ -64,28 +71,51 @@ class _Inspector(Inspector):
 
 class _IdleScript(IdleScript):
     def run_until(self, queries):
-        with intercept_queries(self._queries, self._start, self.secrets.learn):
+        with _starting, intercept_queries(self._queries, self._start, self.secrets.learn):
             return super().run_until(queries)
 
     def _run_script(self):
         _run_stored(self._row, self._settings)
 
 
-class _ScriptProcess(ScriptProcess):
-    def call(self, query, function, *arguments):
-        if self._started is None:
-            self._started = _Calls(self.row, self._settings, self._variables)
-            self._started.run_script()
-        reply = pickle.loads(pickle.dumps(self._started.answer(query, function, arguments)))
-        if isinstance(reply, RollforwardError):
-            raise reply
-        return reply
+class _InspectWorker(InspectWorker):
+    def __init__(self, settings, request, deployed, stored, *_others):
+        self._inspector = _Inspector(request, settings, lambda _packages: (), deployed, stored)
+
+
+class WarmUndoWorker:
+    def __init__(self, row, settings, variables):
+        self._row, self._settings, self._variables = row, settings, variables
+
+    def run(self):
+        self.session = session_of(_IdleScript(self._row, self._settings, self._variables), self._row, self._settings)
+        return []
+
+
+class _Child:
+    report = None
+
+    def __init__(self, worker):
+        self._worker = worker
+
+    def result(self):
+        return self.call("run")
+
+    def call(self, name, *arguments):
+        try:
+            return _copied(attrgetter(name)(self._worker)(*_copied(arguments)))
+        except RollforwardError as error:
+            raise _copied(error) from error
+
+
+def _copied(message):
+    return pickle.loads(pickle.dumps(message))
 
 
 class _Driver(ScriptDriver):
     def launch(self):
         """Return once it runs, or raise its error."""
-        with intercept_queries(self._queries, self._start_query, self._secrets.learn):
+        with _starting, intercept_queries(self._queries, self._start_query, self._secrets.learn):
             threads = ThreadPoolExecutor(1, "driver")
             self._running = threads.submit(self.run)
             threads.shutdown(wait=False)
@@ -129,25 +159,22 @@ class WarmScripts(ExitStack):
         self.callback(sys.modules.__setitem__, "__main__", sys.modules["__main__"])
         replacements = {
             **dict.fromkeys((*_LEFT_OUT, *_SKIPPED), lambda *_: None),
-            "ops.scripts.deploy._run_to_end": self._inspect,
-            "ops.undo.rewind.ScriptProcess": _ScriptProcess,
-            "ops.undo.recover.ScriptProcess": _ScriptProcess,
-            "ops.undo.scripts.ScriptProcess": _ScriptProcess,
-            "pipelines.script_runtime.calls.IdleScript": _IdleScript,
+            "ops.scripts.deploy.filtered_child": self._inspect,
+            # A test may have a `Lakehouse` too.
+            "ops.undo.scripts.ScriptProcess": ScriptProcess,
+            "ops.undo.script_process.filtered_child": self._undo,
+            "ops.undo.script_process.ScriptProcess._with_jars": lambda process: process._settings,
             "ops.drivers.control.launch": self._launch,
             "ops.drivers.control.end_driver": self._end_driver,
         }
         for name, replacement in replacements.items():
             self.enter_context(patch(name, replacement))
 
-    def _inspect(self, command, given, **_options):
-        request, deployed, stored, *_ = pickle.loads(given)
-        try:
-            found = _Inspector(request, self._settings, lambda _packages: (), deployed, stored).run()
-        except RollforwardError as error:
-            found = error
-        Path(command[-1]).write_bytes(pickle.dumps(found))
-        return 0
+    def _inspect(self, _entry, arguments, _environment, **_options):
+        return nullcontext(_Child(_InspectWorker(self._settings, *_copied(arguments))))
+
+    def _undo(self, _entry, arguments, _environment):
+        return nullcontext(_Child(WarmUndoWorker(*arguments)))
 
     def _launch(self, settings, registry, name, **_options):
         row = registry.pipeline(name)

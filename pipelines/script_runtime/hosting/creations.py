@@ -41,12 +41,13 @@ class Creations:
         write, since the script may do that only while one of them is missing.
     lock: held during each call that may change something.
     is_closed: the removal has begun, so the script's threads must change nothing any more.
+    has_any: after `remove`, whether the script had created anything.
     """
 
     def __init__(self, deletions: Deletions, journal: CheckJournal | None = None, *, keeps_empty: bool = False) -> None:
         self.keeps_empty = keeps_empty
         self.lock = threading.RLock()
-        self.is_closed = False
+        self.is_closed = self.has_any = False
         self._deletions, self._python_files = deletions, deletions.python_files
         self._journal = journal
         self._python_files.announce = self._announce
@@ -88,6 +89,7 @@ class Creations:
     def remove_with_session(self) -> None:
         """Remove the tables that cannot be removed without a session. Folders stay, since a later session may read them."""
         with self.lock:
+            self.has_any |= bool(self._created)
             ending = [each for each in self._created if isinstance(each, CreatedEntry) and each.ends_with_session]
             # Dropping a managed table would delete its folder.
             spared = [each for each in ending if each.files is not None]
@@ -97,6 +99,7 @@ class Creations:
     def remove(self) -> list[str]:
         """Remove what the script has created. Returns what remains against our will, each with the reason."""
         self.is_closed = True
+        self.has_any |= bool(self._created) or self._python_files.has_made_any
         if self.lock.acquire(timeout=_WRITE_WAIT_S):
             try:
                 self._remove(lambda _each: True)

@@ -31,6 +31,12 @@ _ANSI_HINT = f"Spark 4 turns ANSI mode on by default; if the script was written 
 _OUR_MODULES = ("pipelines.script_runtime.", "pipelines.scripts.", "pipelines.backfill.scripts.")
 
 
+def masked_error(error: RollforwardError, secrets: Secrets) -> RollforwardError:
+    """The error without secrets. Spark's errors and column names can hold a script's literals."""
+    fields = {name: secrets.masked(str(value)) for name, value in error.fields.items()}
+    return type(error)(error.message, **fields, hint=error.hint)
+
+
 def failure_of(error: BaseException, message: str, secrets: Secrets, **fields: str) -> RollforwardError:
     """Convert the error to a `RollforwardError` without secrets, and print the user's traceback, then the whole one."""
     frames = error.__traceback__

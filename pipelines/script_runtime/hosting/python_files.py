@@ -83,6 +83,11 @@ class PythonFiles:
         """From now on, a write to one of the script's files is someone else's."""
         self._paused_at = time.time()
 
+    @property
+    def has_made_any(self) -> bool:
+        """Whether the script has made a file or a folder, which may be gone by now."""
+        return bool(self._own)
+
     def has_files(self) -> bool:
         """Whether a file that the script has made is still there."""
         return any(map(os.path.isfile, list(self._own)))

@@ -16,6 +16,7 @@ from pipelines.script_runtime.queries.function_tables import FunctionTables
 from pipelines.scripts.compiler.lake import keeps_checkpoint
 from pipelines.scripts.compiler.planner import PlannedQuery, own_checkpoint
 from pipelines.scripts.compiler.task_counts import definition_of
+from pipelines.tables.base import SinkMark
 from pipelines.tables.marks import mark_sink
 from pipelines.tables.writer import Writer
 from statestore.kafka.admin import Admin
@@ -39,7 +40,7 @@ def query_sink(
 
 def delivered_mark(
     session: SparkSession, writer: Writer, last: DeployedStage, settings: Settings, tables: FunctionTables | None = None
-) -> dict[str, Any] | None:
+) -> SinkMark | None:
     """The mark of the sink that the delivery stage `last` writes, or of the declared `tables` of its function."""
     identity = sink_identity(last.pipeline, last.stage.name, Admin(settings.kafka_config()), last.generation)
     if tables is not None and tables.is_declared:

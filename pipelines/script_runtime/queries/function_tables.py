@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.admin.on_spark.points import spark_point_store
 from pipelines.config.settings import Settings
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.deploy import deployed_chains
@@ -30,12 +29,13 @@ from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.java import is_stopped
 from pipelines.spark.scala import active
 from pipelines.spark.script_session import job_session
-from pipelines.tables.base import OWN_STAMPS, TABLES, Mark
+from pipelines.tables.base import OWN_STAMPS, TABLES, FunctionMark, Mark, SinkMark, is_of_function, owner_of
 from pipelines.tables.calls.executed import written_by
 from pipelines.tables.declared import DeclaredTable
 from pipelines.tables.formats import format_named
 from pipelines.tables.owner import stamps_of
 from pipelines.tables.stamping import stamping
+from pipelines.undo.points import spark_point_store
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
@@ -51,10 +51,10 @@ class Marks(NamedTuple):
     """What the declared tables held at a time. `error` says why that could not be read."""
 
     at_ms: int
-    tables: Sequence[dict[str, Any]] = ()
+    tables: Sequence[Mark] = ()
     error: str = ""
 
-    def of(self, identity: str) -> dict[str, Any]:
+    def of(self, identity: str) -> FunctionMark:
         """The mark for a restore point of the query with this id. Raises `Unavailable`."""
         if self.error:
             raise Unavailable("a declared table cannot be marked", error=self.error)
@@ -83,7 +83,7 @@ class FunctionTables:
         declared: Sequence[str],
         masked: Callable[[str], str],
         findings: Findings | None,
-        last_mark: Callable[[], Mark | None],
+        last_mark: Callable[[], SinkMark | None],
     ) -> None:
         self._outer, self._session = session, job_session(session)
         self._masked, self._findings, self._last_mark = masked, findings, last_mark
@@ -92,7 +92,7 @@ class FunctionTables:
         self._locations: Sequence[str] = query.record.declared_tables
         self._marks: dict[int, Marks] = {}
         # The tables as they were last checked for other writers, and the ids of the function's appends.
-        self._checked: dict[str, Any] | None = None
+        self._checked: FunctionMark | None = None
         self._identity = ""
         self._written: list[SinkRef] = []
         self._warned: set[str] = set()
@@ -155,22 +155,20 @@ class FunctionTables:
             self.mark_as(batch_id)
         self._report_targets(commands)
 
-    def _located(self, mark: dict[str, Any]) -> dict[str, Any]:
+    def _located(self, mark: Mark) -> Mark:
         return {**mark, "location": self._masked(location_of(self._session, "parquet", mark["url"], None))}
 
-    def _report_other_writers(self, marks: Sequence[dict[str, Any]]) -> None:
+    def _report_other_writers(self, marks: Sequence[Mark]) -> None:
         """Look at the commits since the last marks, which an earlier run may have taken."""
-        checked, self._checked = self._checked, {**(self._checked or {}), TABLES: marks}
+        checked, self._checked = self._checked, {**(self._checked or {TABLES: ()}), TABLES: marks}
         try:
             if checked is None:
-                checked = dict(self._last_mark() or {})
+                last = self._last_mark()
+                checked = last if last is not None and is_of_function(last) else {TABLES: ()}
                 self._checked = {**checked, TABLES: marks}
-            own = {
-                **checked,
-                "identity": self._identity or checked.get("identity", ""),
-                OWN_STAMPS: stamps_of(self._owner),
-            }
-            before = {each["location"]: each for each in own.pop(TABLES, ())}
+            own = owner_of(checked)
+            own["identity"], own[OWN_STAMPS] = self._identity or own.get("identity", ""), stamps_of(self._owner)
+            before = {each["location"]: each for each in checked[TABLES]}
             for table, now in zip(self._tables, marks, strict=True):
                 if (then := before.get(now["location"], now)) != now:
                     self._check(table, {**own, **then})
@@ -256,7 +254,7 @@ def findings_of(row: PipelineDefinition, record: QueryRecord, registry: Registry
     return Findings(reports, warn)
 
 
-def newest_mark(query: DeployedQuery, registry: Registry, settings: Settings) -> Mark | None:
+def newest_mark(query: DeployedQuery, registry: Registry, settings: Settings) -> SinkMark | None:
     """The sink's mark in the query's newest restore point, if there is one."""
     row, record = registry.pipeline(query.pipeline), query.record
     if record.rewind_obstacle:

@@ -15,8 +15,6 @@ from functools import partial
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.admin.on_spark.history import PointHistory
-from pipelines.admin.on_spark.points import SparkPosition, spark_point_store
 from pipelines.checkpoint.files import last_planned, query_ids
 from pipelines.checkpoint.move_back import MovableCheckpoint
 from pipelines.config.masking import without_secrets
@@ -45,6 +43,8 @@ from pipelines.scripts.deployment.variables import Secrets
 from pipelines.spark.background import run_in_background
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
+from pipelines.undo.history import PointHistory
+from pipelines.undo.points import SparkPosition, spark_point_store
 from statestore.errors import InvalidInput, RollforwardError
 from statestore.failpoints import reach
 from statestore.recovery.planner import Strategy

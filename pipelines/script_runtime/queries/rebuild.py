@@ -9,9 +9,6 @@ from dataclasses import dataclass
 
 from pyspark.sql import SparkSession
 
-from pipelines.admin.on_spark.history import PointHistory
-from pipelines.admin.on_spark.points import SparkPosition
-from pipelines.admin.on_spark.state import opened_state
 from pipelines.checkpoint import state
 from pipelines.checkpoint.files import CheckpointFiles, last_planned
 from pipelines.checkpoint.move_back import MovableCheckpoint
@@ -25,6 +22,9 @@ from pipelines.tables.formats import CommitLog, format_named
 from pipelines.tables.marks import marked_location, restorable_sink
 from pipelines.tables.open import open_folder, open_sink
 from pipelines.tables.writer import Writer
+from pipelines.undo.history import PointHistory
+from pipelines.undo.points import SparkPosition
+from pipelines.undo.state import opened_state
 from statestore.errors import InvalidInput
 from statestore.failpoints import reach
 from statestore.snapshots.points import RestorePoint

@@ -5,19 +5,18 @@ Spark is writing one, or has failed in one. A function's tables are marked after
 such marks gets no point. Spark keeps the state of its last hundred batches, so the copy seldom has to start again.
 """
 
+import math
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.admin.on_spark.locations import locations_of
-from pipelines.admin.on_spark.points import SparkPosition, checkpoint_point_store
 from pipelines.checkpoint.entries import kafka_offsets
-from pipelines.checkpoint.gaps import Offset
 from pipelines.checkpoint.move_back import MovableCheckpoint, OffsetEntry
 from pipelines.checkpoint.source_lines import source_keys
 from pipelines.checkpoint.state import IncompleteState
@@ -34,8 +33,12 @@ from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
 from pipelines.tables.added_marks import add_table_marks
+from pipelines.tables.base import SinkMark
 from pipelines.tables.marks import mark_sink
-from pipelines.tables.sources import TableStream
+from pipelines.tables.sources import TableOffset, TableStream
+from pipelines.undo.locations import locations_of
+from pipelines.undo.points import SparkPosition, checkpoint_point_store
+from pipelines.undo.state import state_plan
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 from statestore.kafka.admin import Admin
@@ -105,6 +108,7 @@ class SparkPoints:
         self._batch = -1
         self._at_ms = 0
         self._attempted_ms = 0
+        self._first_batch = math.inf
         # When the query started on a new checkpoint, until that has its point.
         self._first_start_ms: int | None = None
         self._lock = threading.Lock()
@@ -114,6 +118,7 @@ class SparkPoints:
     def before_start(self) -> None:
         """At a revision's first start, take the point that its predecessor has missed if it was killed."""
         last = self._checkpoint.committed()
+        self._first_batch = 0 if last is None else last.batch + 1
         if self._tables is not None and not self._checkpoint.has_unfinished_batch():
             self._tables.mark_as(-1 if last is None else last.batch)
         if last is None:
@@ -253,8 +258,11 @@ class SparkPoints:
         sources = logged_sources(self._frame)
         keys = source_keys([each.name for each in sources], self._checkpoint.planned().offsets)
 
-        def table_start(key: str, first_end: Offset) -> Offset | None:
-            return TableStream(self._frame.sparkSession, sources[keys.index(key)].options).start(first_end)
+        def table_start(key: str, first_line: str) -> str | None:
+            if (first_end := TableOffset.in_line(first_line)) is None:
+                return None
+            start = TableStream(self._frame.sparkSession, sources[keys.index(key)].options).start(first_end)
+            return None if start is None else start.as_line(first_line)
 
         if (start := self._checkpoint.before_first_batch(table_start)) is not None:
             self._put(query_id, start, START, revision=0, at_ms=started_ms)
@@ -303,6 +311,7 @@ class SparkPoints:
     def _point(self, query_id: str, last: OffsetEntry, reason: str, revision: int, at_ms: int) -> RestorePoint:
         record, writer, settings = self._planned.record, self._planned.writer, self._settings
         session = self._frame.sparkSession
+        sink: SinkMark | None
         if self._tables is None:
             sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
         elif (marks := self._tables.marks_after(last.batch)) is None:
@@ -318,7 +327,14 @@ class SparkPoints:
             {name: topic.topic_id for name, topic in topics.items()},
             locations_of(self._frame, writer, self._location).masked(lambda url: self._masked(without_secrets(url))),
         )
-        return RestorePoint(record.name, at_ms, last.batch, revision, reason, position=position.to_json(), sink=sink)
+        # An earlier run may have computed the batch with another plan.
+        has_computed = max(last.batch, 0) >= self._first_batch and self._checkpoint.committed() is not None
+        plans = (self._state_plan,) if self._state is not None and has_computed else ()
+        return RestorePoint(record.name, at_ms, last.batch, revision, reason, (), plans, position.to_json(), sink)
+
+    @cached_property
+    def _state_plan(self) -> str:
+        return state_plan(self._row, self._frame, self._planned.writer.output_mode)
 
     def _store_point(self, store: PointStore, point: RestorePoint) -> None:
         reach("spark-point.before-put")

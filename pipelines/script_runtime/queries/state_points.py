@@ -9,13 +9,13 @@ from pathlib import Path
 import structlog
 from pyspark.sql import SparkSession
 
-from pipelines.admin.on_spark.points import StoredState
 from pipelines.checkpoint.entries import COMMIT_ENTRY
 from pipelines.checkpoint.files import CheckpointFiles
 from pipelines.checkpoint.move_back import OffsetEntry
 from pipelines.checkpoint.state import CHECKPOINT_IDS, PROVIDER, UnknownState, provider_obstacle
 from pipelines.checkpoint.state_copy import StateCopier, publish
 from pipelines.checkpoint.state_folder import state_folder, work_folder
+from pipelines.undo.points import StoredState
 from statestore.config import SnapshotConfig
 from statestore.failpoints import reach
 from statestore.snapshots.points import PointStore, storage_time_s

@@ -8,8 +8,7 @@ from collections.abc import Callable, Sequence
 import structlog
 from pyspark.sql import DataFrame
 
-from pipelines.checkpoint.entries import is_table_offset, parse_offset
-from pipelines.checkpoint.gaps import Gap, Offset, before, with_offset
+from pipelines.checkpoint.entries import parse_offset
 from pipelines.checkpoint.held import HeldCheckpoint
 from pipelines.checkpoint.move_back import MovableCheckpoint
 from pipelines.checkpoint.source_lines import by_source, label_of, source_keys, unread_line
@@ -19,7 +18,7 @@ from pipelines.scripts.compiler.catalyst.sources import logged_sources, with_opt
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.tuning import labels_sources
 from pipelines.tables.formats import format_named
-from pipelines.tables.sources import BATCH_LIMITS, NO_LIMIT, TableStream, needs_name
+from pipelines.tables.sources import BATCH_LIMITS, NO_LIMIT, Gap, TableOffset, TableStream, needs_name
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 
@@ -51,8 +50,8 @@ class UndoneVersions:
         if not self._has_tables or (since_ms := self._held.whole_commits_since()) is None:
             return frame
         lines = self._lines()
-        offsets = ((stream, parse_offset(lines[key])) for key, stream in self._streams().items())
-        read_ms = [stream.read_until_ms(offset) for stream, offset in offsets if is_table_offset(offset)]
+        offsets = ((stream, TableOffset.in_line(lines[key])) for key, stream in self._streams().items())
+        read_ms = [stream.read_until_ms(offset) for stream, offset in offsets if offset is not None]
         if max(read_ms, default=0) > since_ms + _WHOLE_COMMITS_MS:
             self._held.end_whole_commits()
             return frame
@@ -72,14 +71,16 @@ class UndoneVersions:
         while ahead := {key: each[0] for key, each in gaps.items() if each}:
             lines = self._lines()
             ids = {key: streams[key].table_id() for key in ahead}
-            ends = {key: before(ids[key], gap.kept + 1) for key, gap in ahead.items()}
+            ends = {key: TableOffset(ids[key], gap.kept + 1) for key, gap in ahead.items()}
             if self._log.has_unfinished_batch():
                 self._run(start_once)
-            elif not self._log.has_two_batches() or any(_differs(lines[key], end) for key, end in ends.items()):
-                self._held.plan([with_offset(line, ends[key]) if key in ends else line for key, line in lines.items()])
+            elif not self._log.has_two_batches() or any(
+                TableOffset.in_line(lines[key]) != end for key, end in ends.items()
+            ):
+                self._held.plan([ends[key].as_line(line) if key in ends else line for key, line in lines.items()])
             else:
                 self._held.jump(
-                    {key: with_offset(lines[key], before(ids[key], gap.last + 1)) for key, gap in ahead.items()}
+                    {key: TableOffset(ids[key], gap.last + 1).as_line(lines[key]) for key, gap in ahead.items()}
                 )
                 log.info(
                     "passed over undone versions",
@@ -134,7 +135,7 @@ class UndoneVersions:
 
     def _gaps(self, stream: TableStream, line: str) -> list[Gap]:
         try:
-            return self._read_gaps(stream, parse_offset(line))
+            return self._read_gaps(stream, line)
         except CALL_ERRORS as error:
             # A table that its catalog manages is never rewound.
             if needs_name(error) and not self._was_held:
@@ -147,8 +148,9 @@ class UndoneVersions:
                 hint="make the table's log readable, and start the pipeline again",
             ) from error
 
-    def _read_gaps(self, stream: TableStream, offset: Offset) -> list[Gap]:
-        if offset and not stream.has(offset):
+    def _read_gaps(self, stream: TableStream, line: str) -> list[Gap]:
+        offset = TableOffset.in_line(line)
+        if parse_offset(line) and (offset is None or not stream.has(offset)):
             table = without_secrets(stream.path)
             raise self._not_found(f"the offset for {table} is that of another source, or the table was created again")
         gaps = stream.gaps_ahead(offset)
@@ -165,8 +167,3 @@ class UndoneVersions:
 
 def _has_versions(format_name: str) -> bool:
     return format_named(format_name).has_versions
-
-
-def _differs(line: str, end: dict[str, object]) -> bool:
-    offset = parse_offset(line)
-    return any(offset.get(name) != value for name, value in end.items() if name != "sourceVersion")

@@ -6,17 +6,22 @@ URLs do not show that, the caller gives the table's `aliases`, which `aliases.py
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from urllib.parse import unquote
 
+from pipelines.config.locations import normalized_location
+from pipelines.config.settings import Settings
+from pipelines.config.urls import FOLDER_SINKS
 from pipelines.metastore.deploy import deployed_chains, deployed_stages
 from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.plan.query_lookup import find_query, script_names
-from pipelines.plan.refs import SinkKind, is_same_table, overlaps
-from pipelines.plan.sink import SQL_SINK, sink_plan
+from pipelines.plan.refs import SinkKind, TableRef, is_same_table, overlaps
+from pipelines.plan.sink import SQL_SINK, SinkPlan, sink_plan
 from pipelines.plan.sql_plan import sql_plan_of
 from pipelines.plan.subscriptions import may_read
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.scripts.deployment.old_records import written_refs
 from pipelines.tables.appenders import Appender
+from pipelines.tables.formats import format_named
 from statestore.errors import InvalidInput
 
 
@@ -36,6 +41,11 @@ class DeployedQuery:
 def records_of(row: PipelineDefinition) -> tuple[QueryRecord, ...]:
     """All records of a script's queries; none for SQL."""
     return () if row.script is None else Script.from_json(row.script).queries
+
+
+def streams_from_tables(row: PipelineDefinition) -> bool:
+    """Whether one of its queries has a table or a folder as a source."""
+    return any(each.tables for each in records_of(row))
 
 
 def started_queries(row: PipelineDefinition) -> list[str]:
@@ -100,6 +110,22 @@ def database_writers(rows: Iterable[PipelineDefinition]) -> Iterator[Appender]:
         for each in deployed_stages(row) if row.sql else ():
             if (plan := sink_plan(each.stage)) is not None:
                 yield Appender(f"{row.name}/{each.stage.query}", "", plan.table)
+
+
+def sql_sinks_of(row: PipelineDefinition, query: str) -> list[SinkPlan]:
+    """The SQL sinks that copy the query's results."""
+    stages = [each.stage for each in deployed_stages(row)] if row.script is None else []
+    topics = {stage.output.topic for stage in stages if stage.query == query}
+    return [plan for plan in map(sink_plan, stages) if plan is not None and plan.source.topic in topics]
+
+
+def sql_sink_folders(sinks: Sequence[SinkPlan], settings: Settings) -> Iterator[TableRef]:
+    """Those of these SQL sinks that are Delta tables or Parquet folders."""
+    for plan in sinks:
+        kind, _, folder = settings.sinks.get(plan.sink, "").partition("+")
+        if kind in FOLDER_SINKS:
+            location = normalized_location(unquote(settings.folder_config(folder, plan.table).url))
+            yield TableRef(location, format_named(kind).has_versions)
 
 
 def stream_readers(

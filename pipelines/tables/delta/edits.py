@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from pipelines.tables.delta.log import Commit, DeltaLog
+from pipelines.tables.delta.commit import Commit
+from pipelines.tables.delta.log import DeltaLog
 from pipelines.tables.owner import REWIND_NOTE, Owner, stamps_of
 from statestore.errors import Unavailable
 

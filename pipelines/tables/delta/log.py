@@ -1,8 +1,9 @@
 """Opens a Delta table's log, and reads its commits."""
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cached_property
 from posixpath import basename
 from typing import Any
@@ -11,9 +12,10 @@ from pyspark.sql import DataFrame, SparkSession
 
 from pipelines.spark.hadoop import Folder
 from pipelines.spark.java import items, java_causes, private_field
+from pipelines.spark.many_files import read_files
 from pipelines.spark.scala import is_instance, java_class, option, sql_object, substitution
 from pipelines.tables.catalog import load_table
-from pipelines.tables.owner import REWIND_NOTE, is_stamp
+from pipelines.tables.delta.commit import Commit
 
 _COMMITS_MAX = 1000
 # The setting from which a commit gets its `userMetadata`, unless the write has that option.
@@ -21,7 +23,6 @@ NOTE_SETTING = "spark.databricks.delta.commitInfo.userMetadata"
 CATALOG_MANAGED = "the Delta table is catalog-managed, and Rollforward only appends to such a table"
 CATALOG_MANAGED_HINT = "correct its rows with SQL; `rollforward backfill --into` gives you the right ones"
 _NEEDS_NAME = "DELTA_PATH_BASED_ACCESS_TO_CATALOG_MANAGED_TABLE_BLOCKED"
-CLUSTERING_DOMAIN = "delta.clustering"
 _CATALOG_FEATURES = {"catalogManaged", "catalogOwned-preview"}
 
 
@@ -66,8 +67,13 @@ class DeltaLog:
         return Folder(self.session, self.java.dataPath().toString(), self._options)
 
     def transaction(self) -> Any:
-        """A new transaction, which has read the newest version."""
-        return self.java.startTransaction(self.catalog_entry, option())
+        """A new transaction, which has read the newest version. Within `pinned_versions`, that is the newest when first asked."""
+        if (pinned := _pinned.get()) is None:
+            return self.java.startTransaction(self.catalog_entry, option())
+        key = self.java.dataPath().toString(), frozenset(self._options.items())
+        transaction = self.java.startTransaction(self.catalog_entry, option(pinned.get(key)))
+        pinned.setdefault(key, transaction.snapshot())
+        return transaction
 
     def snapshot(self) -> Any:
         """The newest version."""
@@ -88,17 +94,70 @@ class DeltaLog:
 
     def commit_file(self, version: int) -> str:
         """The name of a version's file in `folder`. A catalog may hold the newest ones under other names."""
-        name = f"{version:020}.json"
-        if self.catalog_entry.isDefined() and not self.folder.exists(f"_delta_log/{name}"):
+        name = _commit_name(version)
+        if self.catalog_entry.isDefined() and not self.folder.exists(name):
             paths = (each.getPath().toString() for each in items(self.snapshot().logSegment().deltas()))
             staged = (each for each in paths if basename(each).startswith(f"{version:020}."))
-            return "_delta_log/" + next(staged, name).rpartition("/_delta_log/")[2]
-        return f"_delta_log/{name}"
+            return "_delta_log/" + next(staged, f"/{name}").rpartition("/_delta_log/")[2]
+        return name
 
     def commit(self, version: int) -> Commit | None:
         """The commit of a version; None if the log no longer has it."""
         lines = self.folder.read(self.commit_file(version))
         return None if lines is None else Commit.parse(lines)
+
+    def contents(self, versions: Sequence[int]) -> Iterator[tuple[int, bytes | None]]:
+        """Each of these versions with the content of its file, if the log has that. No folder is listed."""
+        contents = read_files(self.folder, [_commit_name(version) for version in versions])
+        for version, lines in zip(versions, contents, strict=True):
+            is_staged = lines is None and self.catalog_entry.isDefined()
+            yield version, self.folder.read(self.commit_file(version)) if is_staged else lines
+
+    def commits(self, versions: range) -> Iterator[tuple[int, Commit | None]]:
+        """Each of these versions, which a snapshot has shown to exist, with its `commit`."""
+        if (cache := _commit_cache.get()) is None or not versions:
+            return self._parsed(versions)
+        known = cache.of(self, versions[0])
+        known.update(self._parsed([version for version in versions if known.get(version) is None]))
+        return iter([(version, known[version]) for version in versions])
+
+    def _parsed(self, versions: Sequence[int]) -> Iterator[tuple[int, Commit | None]]:
+        return ((version, None if lines is None else Commit.parse(lines)) for version, lines in self.contents(versions))
+
+
+class CommitCache:
+    """The commits that one command has read. They never change, and Delta's cleanup deletes the oldest first."""
+
+    def __init__(self) -> None:
+        self._tables: dict[tuple[str, str], dict[int, Commit | None]] = {}
+
+    @contextmanager
+    def used(self) -> Iterator[None]:
+        """Within the block, `DeltaLog.commits` reads each commit once."""
+        with _commit_cache.set(self):
+            yield
+
+    def of(self, log: DeltaLog, first: int) -> dict[int, Commit | None]:
+        """What it has of a table, for a range that begins with the version `first`."""
+        known = self._tables.setdefault((log.folder.url(), log.java.unsafeVolatileSnapshot().metadata().id()), {})
+        if first in known and not log.folder.exists(log.commit_file(first)):
+            known.clear()
+        return known
+
+
+_commit_cache: ContextVar[CommitCache | None] = ContextVar("commit_cache", default=None)
+_pinned: ContextVar[dict[object, Any] | None] = ContextVar("pinned_versions", default=None)
+
+
+@contextmanager
+def pinned_versions() -> Iterator[None]:
+    """For one check, which commits nothing. Each look for a newer version lists the log, and may take a Spark job."""
+    with _pinned.set({}):
+        yield
+
+
+def _commit_name(version: int) -> str:
+    return f"_delta_log/{version:020}.json"
 
 
 def metadata_of(snapshot: Any) -> dict[str, Any]:
@@ -150,82 +209,6 @@ def deletion_vector_url(log: DeltaLog, storage_type: str, place: str) -> str:
     line = json.dumps({"remove": {"path": "any", "deletionVector": vector}})
     action = sql_object("delta.actions.Action").fromJson(line)
     return str(action.deletionVector().absolutePath(log.java.dataPath()).toString())
-
-
-@dataclass(frozen=True)
-class Commit:
-    """One commit of a Delta log: the data files that it added and removed, and its `txnAppId`s.
-
-    changes_rows: False if it only rearranges them, as OPTIMIZE does.
-    rows: how many it wrote, if the log says.
-    operation: such as WRITE or DELETE. `note` is its `userMetadata`.
-    batches: the `txnVersion` of each application.
-    restored: for the commit of a rewind, the version whose rows it has brought back.
-    parameters: those of its operation. `engine` names the software that has written it.
-    has_partitions: the files that it added are in partitions.
-    metadata, clustering: its `metaData` action and its JSON of the clustering columns, if it has any.
-    time_ms: its in-commit timestamp, if the table has those.
-    """
-
-    added: frozenset[str]
-    removed: frozenset[str]
-    applications: frozenset[str]
-    changes_rows: bool
-    rows: int | None
-    operation: str = ""
-    note: str = ""
-    batches: Mapping[str, int] = field(default_factory=dict, hash=False)
-    restored: int | None = None
-    parameters: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    engine: str = ""
-    has_partitions: bool = False
-    metadata: Mapping[str, Any] | None = field(default=None, hash=False)
-    clustering: str | None = None
-    time_ms: int | None = None
-
-    @property
-    def changes_definition(self) -> bool:
-        """Whether it may change the table's columns, partitions, properties or clustering."""
-        return self.metadata is not None or self.clustering is not None
-
-    @property
-    def is_query_definition(self) -> bool:
-        """Whether a query or a rewind has changed the definition with it, so that a rewind may undo it without any rows."""
-        return self.changes_definition and (bool(self.applications) or is_stamp(self.note) or self.restored is not None)
-
-    @classmethod
-    def parse(cls, lines: bytes) -> Commit:
-        """Parse one JSON commit file of the Delta log."""
-        actions = [json.loads(line) for line in lines.splitlines() if line.strip()]
-
-        def values(action: str, name: str) -> frozenset[Any]:
-            return frozenset(each[action].get(name) for each in actions if action in each)
-
-        about: dict[str, Any] = next((each["commitInfo"] for each in actions if "commitInfo" in each), {})
-        rows = (about.get("operationMetrics") or {}).get("numOutputRows")
-        changes_rows = bool((values("add", "dataChange") | values("remove", "dataChange")) - {False})
-        files = values("add", "path"), values("remove", "path")
-        described = about.get("operation", ""), about.get("userMetadata", "")
-        batches = {each["txn"]["appId"]: each["txn"].get("version", -1) for each in actions if "txn" in each}
-        restored = restored_version(about.get("userMetadata"), about.get("operationParameters"))
-        counted = None if rows is None else int(rows)
-        domains = (each["domainMetadata"] for each in actions if "domainMetadata" in each)
-        clusterings = (each for each in domains if each["domain"] == CLUSTERING_DOMAIN)
-        return cls(
-            *(*files, frozenset(batches), changes_rows, counted, *described, batches, restored),
-            parameters=about.get("operationParameters") or {},
-            engine=about.get("engineInfo") or "",
-            has_partitions=any(each["add"].get("partitionValues") for each in actions if "add" in each),
-            metadata=next((each["metaData"] for each in actions if "metaData" in each), None),
-            clustering=next(("" if each.get("removed") else each["configuration"] for each in clusterings), None),
-            time_ms=about.get("inCommitTimestamp"),
-        )
-
-
-def restored_version(note: str | None, parameters: Mapping[str, Any] | None) -> int | None:
-    """A commit's `restored`, given two fields of its `commitInfo`."""
-    version = (parameters or {}).get("version")
-    return int(version) if version is not None and (note or "").startswith(REWIND_NOTE) else None
 
 
 def commits_since(log: DeltaLog, application: str) -> list[Commit]:

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Mapping
 
-from pipelines.tables.delta.log import Commit
+from pipelines.tables.delta.commit import Commit
 
 _CREATING = ("CREATE TABLE AS SELECT", "CREATE OR REPLACE TABLE AS SELECT", "REPLACE TABLE AS SELECT")
 # The operations that append, change rows one by one, or replace all of them.

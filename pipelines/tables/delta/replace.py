@@ -18,9 +18,10 @@ from pipelines.plan.rejected_ranges import RangesRejected, allow_flag
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.java import called, items
 from pipelines.spark.scala import java_class, option, seq, session_state, sql_class, sql_object, substitution
+from pipelines.tables.delta.commit import Commit
 from pipelines.tables.delta.edited_rows import EditedRows
 from pipelines.tables.delta.edits import ACCEPTED_TAG, EditHistory
-from pipelines.tables.delta.log import Commit, DeltaLog
+from pipelines.tables.delta.log import DeltaLog
 from pipelines.tables.owner import REWIND_NOTE, Owner
 from pipelines.tables.slices import Difference, Slice, by_hand, periods_of, with_partition_values
 from pipelines.tables.time_column import HOUR_S

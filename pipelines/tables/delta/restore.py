@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -23,14 +23,14 @@ from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.hadoop import Folder, in_parallel
 from pipelines.spark.java import called, items, java_causes
 from pipelines.spark.scala import option, seq, sql_class, sql_object
-from pipelines.tables.base import LATER_POINT, OTHER_IDENTITIES, OWN_STAMPS, Checked, Mark, not_restorable
+from pipelines.tables.base import LATER_POINT, OTHER_IDENTITIES, OWN_STAMPS, Checked, Mark, MarkFields, not_restorable
+from pipelines.tables.delta.commit import CLUSTERING_DOMAIN, Commit
 from pipelines.tables.delta.definition import Definition, why_unreadable_as
+from pipelines.tables.delta.file_changes import Action, FileChanges
 from pipelines.tables.delta.log import (
     CATALOG_MANAGED,
     CATALOG_MANAGED_HINT,
-    CLUSTERING_DOMAIN,
     NOTE_SETTING,
-    Commit,
     DeltaLog,
     features_of,
     metadata_of,
@@ -44,7 +44,7 @@ from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
 
 # The only field in the mark of such a table.
-_IS_CATALOG_MANAGED = "is_catalog_managed"
+_IS_CATALOG_MANAGED: Final = "is_catalog_managed"
 _SINGLE_DRIVER_STORE = "S3SingleDriverLogStore"
 _UNGUARDED = (
     "Delta writes this table's log on S3 without conditional writes, so two processes can overwrite each other's commit; "
@@ -115,7 +115,7 @@ class DeltaRestore:
     def _log(self) -> DeltaLog:
         return DeltaLog(self._session, path=self._folder.url(), name=self._name, options=self._folder.options)
 
-    def mark(self, identity: str, batch: int | None) -> dict[str, Any]:
+    def mark(self, identity: str, batch: int | None) -> MarkFields:
         if self._log.is_catalog_managed():
             return {_IS_CATALOG_MANAGED: True}
         transaction = self._log.transaction()
@@ -148,7 +148,7 @@ class DeltaRestore:
         commits = self._commits_since(mark, now)
         self._require_own(commits, mark, owner)
         self._require_removable(now)
-        returning = self._files_to_add_back(mark, commits, now)
+        returning = self._files_to_add_back(mark, commits, now, is_for_check=True)
         redefined = self._redefinition(mark, owner, commits, now)
         if returning or redefined is not None:
             self._try_commit(transaction, returning, redefined)
@@ -170,7 +170,7 @@ class DeltaRestore:
             return ()
         # The bug may be that the undone code has stopped overwriting.
         versions = range(max(0, mark["version"] - _EARLIER_COMMITS + 1), mark["version"] + 1)
-        earlier = dict(zip(versions, in_parallel(self._log.commit, versions), strict=True))
+        earlier = dict(self._log.commits(versions))
         overwrites = (first_partial_overwrite(each) for each in (undone, _of_function(earlier, mark)))
         reasons = [_PARTIAL.format(url, version) for version in overwrites if version is not None][:1]
         if Replayed.of(mark).is_other_code and _has_set_types({**earlier, **commits}, mark):
@@ -210,6 +210,9 @@ class DeltaRestore:
             store = store.logStoreImpl()
         found = [_UNGUARDED] if store.getClass().getSimpleName() == _SINGLE_DRIVER_STORE else []
         return [*found, _CHANGE_FEED] if _is_set(self._log.snapshot(), _FEED) else found
+
+    def written_folders(self) -> list[Folder]:
+        return [self._folder.below("_delta_log")]
 
     def has_changed(self, mark: Mark, checkpoint: str | None) -> bool:
         self._require_own_log(mark)
@@ -256,8 +259,12 @@ class DeltaRestore:
     def _commits_since(self, mark: Mark, now: Any) -> dict[int, Commit]:
         if now.version() < mark["version"] or mark["table"] not in ("", now.metadata().id()):
             raise self._rejected("the table was deleted or created anew since then")
-        versions = range(mark["version"] + 1, now.version() + 1)
-        return dict(zip(versions, in_parallel(self._commit, versions), strict=True))
+        commits = {}
+        for version, commit in self._log.commits(range(mark["version"] + 1, now.version() + 1)):
+            if commit is None:
+                raise self._rejected(_LOG_CLEANED)
+            commits[version] = commit
+        return commits
 
     def _foreign_appends(self, mark: Mark, owner: str, commits: Mapping[int, Commit]) -> set[str]:
         """The files that others have appended after the check. They stay, so that a begun rewind can be finished."""
@@ -320,9 +327,18 @@ class DeltaRestore:
             )
 
     def _actions(self, mark: Mark, commits: Mapping[int, Commit], now: Any, *, spared: set[str]) -> list[Any]:
-        surplus = self._files_of(now, without=self._marked_snapshot(mark))
-        removals = [file.removeWithTimestamp(now_ms(), True) for file in surplus if file.path() not in spared]
-        return [*removals, *self._files_to_add_back(mark, commits, now)]
+        then = self._marked_snapshot(mark)
+        changes = FileChanges.of(self._log, commits)
+        if changes is not None and changes.net is not None and _add_up(then, *changes.net, now):
+            added, removed = changes.net
+            surplus = [_action({"add": each}) for each in added]
+            returning = self._files_to_add_back(mark, commits, now) if removed else []
+        else:
+            surplus, returning = self._files_of(now, without=then), self._files_to_add_back(mark, commits, now)
+        return [
+            *(file.removeWithTimestamp(now_ms(), True) for file in surplus if file.path() not in spared),
+            *returning,
+        ]
 
     def _lowered_versions(self, mark: Mark, commits: Mapping[int, Commit]) -> list[Any]:
         """The `txn` actions that take back the versions which a function has set itself."""
@@ -352,12 +368,17 @@ class DeltaRestore:
                 raise self._rejected(_LOG_CLEANED) from None
             raise
 
-    def _files_to_add_back(self, mark: Mark, commits: Mapping[int, Commit], now: Any) -> list[Any]:
-        """The marked version's files that OPTIMIZE or a backfill has replaced. Raises if they cannot return."""
+    def _files_to_add_back(
+        self, mark: Mark, commits: Mapping[int, Commit], now: Any, *, is_for_check: bool = False
+    ) -> list[Any]:
+        """The marked version's files that a MERGE, OPTIMIZE or a backfill has replaced. Raises if they cannot return."""
         then = self._marked_snapshot(mark)
         if then is None or not any(commit.removed for commit in commits.values()):
             return []
-        files = self._files_of(then, without=now)
+        # A session's first Spark job takes longer than the rest of its check.
+        changes = FileChanges.of(self._log, commits) if is_for_check else None
+        old = None if changes is None else changes.old_as_added()
+        files = self._files_of(then, without=now) if old is None else [_action({"add": each}) for each in old]
         if files:
             self._require_features(then, now)
         if not _is_set(now, _VECTORS) and any(file.deletionVector() is not None for file in files):
@@ -414,6 +435,16 @@ def _operation(version: int) -> Any:
 
 def _action(fields: Mapping[str, Any]) -> Any:
     return sql_object("delta.actions.Action").fromJson(json.dumps(fields))
+
+
+def _add_up(then: Any, added: list[Action], removed: list[Action], now: Any) -> bool:
+    """Whether Delta's checksums of both snapshots confirm the number and the bytes of the files in which they differ."""
+    if then is None or not (then.checksumOpt().isDefined() and now.checksumOpt().isDefined()):
+        return False
+    before, after = then.checksumOpt().get(), now.checksumOpt().get()
+    size = sum(each["size"] for each in added) - sum(each["size"] for each in removed)
+    differences = after.numFiles() - before.numFiles(), after.tableSizeBytes() - before.tableSizeBytes()
+    return differences == (len(added) - len(removed), size)
 
 
 def _redefine(transaction: Any, redefined: _Redefinition | None) -> list[Any]:

@@ -1,64 +1,22 @@
 """Reads from a Delta table's log whether a replay would get the same rows from it."""
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection
 from urllib.parse import unquote, urlparse
-
-from pyspark.sql import Row
 
 from pipelines.spark.hadoop import Folder, in_parallel
 from pipelines.spark.java import called
+from pipelines.tables.delta.commit import Commit, File, StreamedFiles, Vector
 from pipelines.tables.delta.definition import Definition
-from pipelines.tables.delta.log import Commit, DeltaLog, deletion_vector_url, metadata_of
-from pipelines.tables.delta.undone import gaps_from, log_actions
+from pipelines.tables.delta.log import DeltaLog, deletion_vector_url, metadata_of
+from pipelines.tables.delta.offsets import TableOffset
+from pipelines.tables.delta.undone import gaps_from
 
-_FILE = "STRUCT<path: STRING, dataChange: BOOLEAN, deletionVector: STRUCT<storageType: STRING, pathOrInlineDv: STRING>>"
-_METADATA = "STRUCT<schemaString: STRING, partitionColumns: ARRAY<STRING>, configuration: MAP<STRING, STRING>>"
-_ACTIONS = f"add {_FILE}, remove {_FILE}, cdc STRUCT<path: STRING>, metaData {_METADATA}"
 # With this setting, a stream stops at a widened type.
 _TRACKS_WIDENING = "spark.databricks.delta.typeWidening.enableStreamingSchemaTracking"
-_INLINE = "i"
 _STAGED = "_delta_log/_staged_commits"
 _CHANGE_FEED = frozenset({"readchangefeed", "readchangedata"})
 _PASSES_CHANGES = _CHANGE_FEED | {"skipchangecommits", "ignorechanges", "ignorefiledeletion"}
-
-
-class _Vector(NamedTuple):
-    """The file of a deletion vector, as the log names it."""
-
-    storage_type: str
-    place: str
-
-
-# A data file is named by its path.
-_File = str | _Vector
-
-
-@dataclass
-class _Commit:
-    """The files of one table version. `added` and `removed` change rows; `unlisted` also has compacted ones.
-
-    They include deletion vectors: the change feed finds deleted rows by comparing a file's new one with its old one.
-    """
-
-    added: set[_File] = field(default_factory=set)
-    removed: set[_File] = field(default_factory=set)
-    unlisted: set[_File] = field(default_factory=set)
-    changes: set[_File] = field(default_factory=set)
-    definition: Definition | None = None
-
-    def read_files(self, flags: Collection[str]) -> set[_File]:
-        """The files that a stream with these options reads."""
-        if not _CHANGE_FEED.isdisjoint(flags):
-            return self.changes or self.added | self.removed
-        return set() if self.removed and "skipchangecommits" in flags else self.added
-
-    def stops_stream(self, flags: Collection[str]) -> bool:
-        """Whether a stream with these options fails here."""
-        is_ignored = "ignoredeletes" in flags and not self.added
-        return bool(self.removed) and _PASSES_CHANGES.isdisjoint(flags) and not is_ignored
 
 
 def commit_time_ms(table: Folder, version: int) -> int | None:
@@ -117,20 +75,20 @@ def has_commit_since(log: DeltaLog, since_ms: int, is_wanted: Callable[[Commit],
 
 
 def why_unreadable(
-    log: DeltaLog, flags: Collection[str], start: Mapping[str, Any], end: Mapping[str, Any], kept: int | None = None
+    log: DeltaLog, flags: Collection[str], start: TableOffset, end: TableOffset | None, kept: int | None = None
 ) -> str:
     """Why a stream with these options cannot read all between these two offsets again; empty if it can.
 
+    end: None if the query may have read all of the table.
     kept: the same rewind undoes the table's later versions, with their definitions.
     """
-    # An offset names the first version that is not wholly read.
-    first, now = start["reservoirVersion"], log.snapshot()
+    first, now = start.version, log.snapshot()
     if first > now.version():
         return ""
-    commits = _read_commits(log, first, now.version())
+    commits = {version: each for version, each in log.commits(range(first, now.version() + 1)) if each is not None}
     if first < log.java.history().getEarliestRecreatableCommit() or len(commits) <= now.version() - first:
         return f"its log no longer goes back to version {first}"
-    definitions = {version: each.definition for version, each in commits.items() if each.definition is not None}
+    definitions = {version: Definition.parse(each.metadata) for version, each in commits.items() if each.metadata}
     if definitions and first not in definitions:
         definitions[first] = Definition.parse(metadata_of(called(log.java, "getSnapshotAt", first)))
     for gap in (each for each in gaps_from(log, first) if not each.is_passed(start)):
@@ -145,54 +103,43 @@ def why_unreadable(
     for definition in met[:-1]:
         if reason := definition.why_unreadable_as(met[-1], allows_widening=allows_widening):
             return f"after version {first}, {reason}"
-    if start["isStartingVersion"]:
+    if start.is_content:
         # The stream is within the table's content at that version, so it does not read that commit.
         del commits[first]
     for version, commit in sorted(commits.items()):
-        was_read = version < end["reservoirVersion"] or (version == end["reservoirVersion"] and end["index"] >= 0)
-        if was_read and commit.stops_stream(flags):
+        was_read = end is None or version < end.version or (version == end.version and end.index >= 0)
+        if was_read and _stops_stream(commit.streamed, flags):
             return f"version {version} changed or deleted rows, which would stop the deployed query"
-    paths = _files_at_risk(commits.values(), flags, is_initial=start["isStartingVersion"])
+    paths = _files_at_risk([each.streamed for each in commits.values()], flags, is_initial=start.is_content)
     if not all(in_parallel(lambda path: _exists(log, path), paths)):
         return "files that were read after the point have been deleted, probably by VACUUM"
     return ""
 
 
-def _read_commits(log: DeltaLog, first: int, last: int) -> dict[int, _Commit]:
-    """The commits in this range that the log still has. Spark reads them, since a week can have very many."""
-    commits: dict[int, _Commit] = {}
-    for version, add, remove, change, metadata in log_actions(log, _ACTIONS, first, last).toLocalIterator():
-        commit = commits.setdefault(version, _Commit())
-        if add and add.dataChange:
-            commit.added |= _files_of(add)
-        if remove:
-            commit.unlisted |= _files_of(remove)
-        if remove and remove.dataChange:
-            commit.removed |= _files_of(remove)
-        if change:
-            commit.changes.add(change.path)
-        if metadata:
-            commit.definition = Definition.parse(metadata.asDict())
-    return commits
+def _read_files(commit: StreamedFiles, flags: Collection[str]) -> frozenset[File]:
+    """The files that a stream with these options reads."""
+    if not _CHANGE_FEED.isdisjoint(flags):
+        return commit.changes or commit.added | commit.removed
+    return frozenset() if commit.removed and "skipchangecommits" in flags else commit.added
 
 
-def _files_of(action: Row) -> set[_File]:
-    if (vector := action.deletionVector) is None or vector.storageType == _INLINE:
-        return {action.path}
-    return {action.path, _Vector(vector.storageType, vector.pathOrInlineDv)}
+def _stops_stream(commit: StreamedFiles, flags: Collection[str]) -> bool:
+    """Whether a stream with these options fails here."""
+    is_ignored = "ignoredeletes" in flags and not commit.added
+    return bool(commit.removed) and _PASSES_CHANGES.isdisjoint(flags) and not is_ignored
 
 
-def _files_at_risk(commits: Collection[_Commit], flags: Collection[str], *, is_initial: bool) -> set[_File]:
+def _files_at_risk(commits: Collection[StreamedFiles], flags: Collection[str], *, is_initial: bool) -> set[File]:
     """The files that a replay may read and that are no longer part of the table, so that VACUUM may have deleted them."""
     unlisted = {path for commit in commits for path in commit.unlisted}
     changes = {path for commit in commits for path in commit.changes}
-    needed = {path for commit in commits for path in commit.read_files(flags)}
+    needed = {path for commit in commits for path in _read_files(commit, flags)}
     return (needed & changes) | (unlisted if is_initial else needed & unlisted)
 
 
-def _exists(log: DeltaLog, file: _File) -> bool:
+def _exists(log: DeltaLog, file: File) -> bool:
     session, folder = log.session, log.folder
-    if isinstance(file, _Vector):
+    if isinstance(file, Vector):
         return Folder(session, deletion_vector_url(log, *file)).exists("")
     # A shallow clone lists its files by their URLs.
     if urlparse(file).scheme:

@@ -7,6 +7,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
+from pipelines.tables.delta.commit import Commit
+from pipelines.tables.delta.file_changes import FileChanges, rows_of
 from pipelines.tables.delta.log import DeltaLog
 from pipelines.tables.summary import TableSummary
 
@@ -16,13 +18,13 @@ _APPENDS = ("WRITE", "STREAMING UPDATE")
 
 
 def summarize(log: DeltaLog, before: TableSummary | None) -> TableSummary:
-    """The summary of the newest version. After appends, the rows are counted from the summary `before` them."""
+    """The summary of the newest version. After a few commits, the rows are counted from the summary `before` them."""
     snapshot = log.snapshot()
     version, table_id = int(snapshot.version()), str(snapshot.metadata().id())
     before = before if before is not None and before.table_id == table_id else None
     if before is not None and before.commit == version:
         return before
-    rows = None if before is None else _rows_after_appends(log, before, version)
+    rows = None if before is None else _rows_after(log, before, version)
     schema = StructType.fromJson(json.loads(snapshot.metadata().schemaString()))
     commit = log.commit(version)
     return TableSummary(
@@ -35,20 +37,24 @@ def summarize(log: DeltaLog, before: TableSummary | None) -> TableSummary:
     )
 
 
-def _rows_after_appends(log: DeltaLog, before: TableSummary, version: int) -> int | None:
-    """The rows of this version; None unless all commits since `before` are appends that have counted their rows."""
-    rows = before.rows
-    if rows is None or not 0 < version - before.commit <= _COMMITS_MAX:
+def _rows_after(log: DeltaLog, before: TableSummary, version: int) -> int | None:
+    """The rows of this version; None unless the commits since `before` have counted theirs, or those of their files."""
+    if before.rows is None or not 0 < version - before.commit <= _COMMITS_MAX:
         return None
-    for each in range(before.commit + 1, version + 1):
-        if (commit := log.commit(each)) is None:
-            return None
-        if not commit.changes_rows:
-            continue
-        if commit.removed or commit.rows is None or commit.operation not in _APPENDS:
-            return None
-        rows += commit.rows
-    return rows
+    commits = dict(log.commits(range(before.commit + 1, version + 1)))
+    counts = list(map(_appended_rows, commits.values()))
+    if None in counts and (changes := FileChanges.of(log, commits)) is not None and changes.net is not None:
+        added, removed = changes.net
+        counts = [*map(rows_of, added), *(count and -count for count in map(rows_of, removed))]
+    return None if None in counts else before.rows + sum(filter(None, counts))
+
+
+def _appended_rows(commit: Commit | None) -> int | None:
+    if commit is None:
+        return None
+    if not commit.changes_rows:
+        return 0
+    return commit.rows if commit.operation in _APPENDS and not commit.removed else None
 
 
 def _rows_of_files(log: DeltaLog, snapshot: Any) -> int | None:

@@ -2,16 +2,9 @@
 
 from collections.abc import Iterator, Mapping
 
-from pyspark.sql import DataFrame
-from pyspark.sql import functions as F
-
-from pipelines.checkpoint.gaps import Gap
-from pipelines.spark.hadoop import glob_escaped, in_parallel
-from pipelines.tables.delta.log import Commit, DeltaLog, restored_version
-
-# For more commits than this, a Spark job is faster.
-_READ_SINGLY_MAX = 300
-_ABOUT = "commitInfo STRUCT<userMetadata: STRING, operationParameters: MAP<STRING, STRING>>"
+from pipelines.tables.delta.commit import Commit
+from pipelines.tables.delta.log import DeltaLog
+from pipelines.tables.delta.offsets import Gap
 
 
 def gaps_from(log: DeltaLog, first: int) -> list[Gap]:
@@ -21,8 +14,7 @@ def gaps_from(log: DeltaLog, first: int) -> list[Gap]:
     for restore, restored in sorted(_restores(log, max(first, 0), newest).items(), reverse=True):
         # A later rewind may have undone this one too.
         if restore <= newest:
-            versions = range(restored + 1, restore + 1)
-            gaps[:0] = _gaps_of(dict(zip(versions, in_parallel(log.commit, versions), strict=True)), restore)
+            gaps[:0] = _gaps_of(dict(log.commits(range(restored + 1, restore + 1))), restore)
             newest = restored
     return [gap for gap in gaps if gap.last >= first]
 
@@ -32,8 +24,7 @@ def undone_by_restore(log: DeltaLog, marked: int) -> tuple[int, bool] | None:
 
     None if no later version has other rows.
     """
-    versions = range(marked + 1, log.snapshot().version() + 1)
-    commits = zip(versions, in_parallel(log.commit, versions), strict=True)
+    commits = log.commits(range(marked + 1, log.snapshot().version() + 1))
     changes = {
         version: each for version, each in commits if each is None or each.changes_rows or each.is_query_definition
     }
@@ -44,25 +35,10 @@ def undone_by_restore(log: DeltaLog, marked: int) -> tuple[int, bool] | None:
     return min(changes) - 1, any(each.removed or each.operation == "MERGE" for each in others)
 
 
-def log_actions(log: DeltaLog, schema: str, first: int, last: int) -> DataFrame:
-    """The `version` and these actions of the commits in this range that the log still has."""
-    pattern = f"{glob_escaped(log.folder.url('_delta_log'))}/{'[0-9]' * 20}.json"
-    name = F.col("_metadata.file_name")
-    actions = log.session.read.schema(schema).options(**log.folder.options).json(pattern, mode="FAILFAST")
-    actions = actions.where(name.between(f"{first:020}.json", f"{last:020}.json"))
-    return actions.select(F.substring(name, 1, 20).cast("long").alias("version"), "*")
-
-
 def _restores(log: DeltaLog, first: int, last: int) -> dict[int, int]:
     """For each commit of a rewind, the version that it has restored."""
-    if last - first < _READ_SINGLY_MAX:
-        versions = range(first, last + 1)
-        found = [None if commit is None else commit.restored for commit in in_parallel(log.commit, versions)]
-        pairs = list(zip(versions, found, strict=True))
-    else:
-        rows = log_actions(log, _ABOUT, first, last).where(F.col("commitInfo.operationParameters.version").isNotNull())
-        pairs = [(version, restored_version(*about)) for version, about in rows.collect()]
-    return {version: restored for version, restored in pairs if restored is not None}
+    commits = log.commits(range(first, last + 1))
+    return {version: each.restored for version, each in commits if each is not None and each.restored is not None}
 
 
 def _gaps_of(commits: Mapping[int, Commit | None], restore: int) -> Iterator[Gap]:

@@ -18,7 +18,7 @@ from pyspark.sql import SparkSession
 from pipelines.checkpoint.files import last_planned
 from pipelines.config.masking import without_secrets
 from pipelines.spark.hadoop import Folder, in_parallel
-from pipelines.tables.base import Checked, Mark, not_restorable
+from pipelines.tables.base import Checked, Mark, MarkFields, not_restorable
 from pipelines.tables.files.entries import Entries
 from pipelines.tables.files.exchange import LOG, STAGED, SinkLog
 from pipelines.tables.files.log import FileLog
@@ -44,7 +44,7 @@ class FileRestore:
         self._log = SinkLog(session, folder)
         self._removed = RemovedFiles(folder)
 
-    def mark(self, identity: str, batch: int | None) -> dict[str, Any]:
+    def mark(self, identity: str, batch: int | None) -> MarkFields:
         change_id = self._removed.last_id()
         was_exchanging = self._log.is_exchanging()
         last = self._log.last() if batch is None else min(batch, self._log.last())
@@ -70,6 +70,9 @@ class FileRestore:
 
     def warnings(self) -> list[str]:
         return []
+
+    def written_folders(self) -> list[Folder]:
+        return [self._folder, self._folder.below(LOG)]
 
     def has_changed(self, mark: Mark, checkpoint: str | None) -> bool:
         found = self._difference(mark, checkpoint)

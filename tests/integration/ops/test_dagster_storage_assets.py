@@ -10,13 +10,13 @@ from ops.dagster.deployed import deployed
 from ops.dagster.reported import latest
 from ops.dagster.snapshots import observe_snapshots, snapshot_assets
 from ops.machine.environment import settings_now
-from pipelines.admin.on_spark.points import checkpoint_point_store
 from pipelines.checkpoint.state_copy import StateIndex, publish
 from pipelines.config import names
 from pipelines.metastore.command import PIPELINE, put
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.undo.points import checkpoint_point_store
 from statestore.kafka.admin import Admin
 from statestore.local.checkpoint import ChangelogPosition
 from statestore.snapshots.manifest import HistoryEntry, Manifest, SnapshotFile

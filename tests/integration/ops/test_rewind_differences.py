@@ -2,6 +2,7 @@
 
 import json
 import re
+import threading
 from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import patch
@@ -13,11 +14,16 @@ from typer.testing import CliRunner
 from ops.actions.replace import switch_driver
 from ops.cli.main import app
 from ops.drivers import control
+from ops.operations.rewind import Rewind
+from ops.operations.work import Work
 from ops.scripts.deploy import deploy_script
 from ops.undo.outlook import script_outlooks
 from ops.undo.plan import Request
 from ops.undo.rewind import preview, rewind
-from pipelines.scripts.deployment import definition
+from pipelines.script_runtime.hosting import program
+from pipelines.script_runtime.hosting.process_state import ProcessState
+from pipelines.scripts.deployment import definition, variables
+from pipelines.scripts.deployment.shared_variables import deployed_variables
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader
@@ -211,3 +217,61 @@ def test_a_drop_is_rejected_after_a_killed_rewind_has_removed_rows(started, poin
     job.rewind(Request())
     assert [1, 2, 3] == sorted(read_delta(str(job.folder / "orders"))["cents"].to_pylist())
     assert "checkpoints/q is kept, and a new deploy" in job.cli("drop", "--dry-run")
+
+
+def test_a_script_runs_once_for_a_preview_and_its_confirmation_unless_a_pipeline_changes_between(started):
+    job = started(COPY)
+    job.order(a=1)
+    job.replace(*TIMES_100)
+    job.order(b=2)
+
+    operation, work = Rewind(UNDO), Work(*job.target)
+    with operation.previewing(work) as outdated:
+        job.replace("* 1 AS", "* 10 AS")
+        with pytest.raises(InvalidInput, match="changed since the preview"):
+            operation.run_confirmed(work, outdated)
+    assert job.row.rewind is None and job.name in job._scripts.drivers
+
+    with patch.object(program, "run_main", wraps=program.run_main) as run_main, operation.previewing(work) as shown:
+        done = operation.run_confirmed(work, shown)
+    # The check of the earlier code, and the new driver.
+    assert (2, shown.plan.fingerprint) == (run_main.call_count, done.plan.fingerprint)
+    job.catch_up()
+    assert [1, 2] == sorted(read_delta(str(job.folder / "orders"))["cents"].to_pylist())
+
+
+def test_a_confirmation_sees_the_files_and_variables_that_have_changed_at_the_prompt(started, tmp_path):
+    (rate := tmp_path / "rate.txt").write_text("1")
+    line = {"files": (rate,), "variables": {"SHOP_TOKEN": "the old token"}}
+    job = started(COPY, **line)
+    job.order(a=1)
+    job.replace(*TIMES_100)
+    job.order(b=2)
+    operation, work = Rewind(UNDO), Work(*job.target)
+    with operation.previewing(work) as shown:
+        rate.write_text("7")
+        with pytest.raises(InvalidInput, match="data files that have changed"):
+            operation.run_confirmed(work, shown)
+    rate.write_text("1")
+    with operation.previewing(work) as shown:
+        assert shown.checks.is_current
+        variables.save(job.target[0].home, job.name, job.row.script["code"], {"SHOP_TOKEN": "the new token"})
+        operation.run_confirmed(work, shown)
+    saved = deployed_variables(job.target[0], job.name, definition.Script.from_json(job.row.script))
+    assert (3, "the new token") == (job.row.revision, saved["SHOP_TOKEN"])
+
+
+@pytest.mark.parametrize("change", ["thread", "setting", "database", None])
+def test_a_process_that_its_script_has_changed_after_its_last_start_serves_no_rewind(session, change):
+    own, ended = session.newSession(), threading.Event()
+    state = ProcessState([own])
+    if change == "thread":
+        threading.Thread(target=ended.wait).start()
+    elif change == "setting":
+        own.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
+    elif change == "database":
+        own.sql("CREATE DATABASE IF NOT EXISTS used_later")
+        own.sql("USE used_later")
+    holds = state.still_holds()
+    ended.set()
+    assert (change is None) == holds

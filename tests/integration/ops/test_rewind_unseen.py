@@ -6,13 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.actions.unseen_queries import possible_queries, require_started
-from ops.undo.queries import queries_of
+from ops.undo.unseen_queries import require_started
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.registry import Registry
 from pipelines.metastore.statement import Job, add_query, deploy_job
 from pipelines.script_runtime.queries.writes import WriteReports
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.scripts.deployment.lineage import possible_queries
+from pipelines.undo.queries import queries_of
 from statestore.errors import InvalidInput
 
 

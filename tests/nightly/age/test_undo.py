@@ -1,6 +1,7 @@
 """Scripts run a bug, are fixed and rewound, and end with the rows that they would have had without it."""
 
 import json
+import os
 import signal
 from collections import Counter
 from contextlib import closing, nullcontext
@@ -12,14 +13,15 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import write_deltalake
 
-from ops.actions.script_process import ScriptProcess
 from ops.drivers import control
 from ops.undo.plan import Request
-from ops.undo.queries import queries_of
 from ops.undo.rewind import rewind
-from pipelines.admin import replay_start
+from ops.undo.script_process import ScriptProcess
+from pipelines.admin.replay_input import start as replay_start
 from pipelines.metastore.deploy import deployed_chains, deployed_stages, log_of
+from pipelines.script_runtime.undo_process import UndoWorker
 from pipelines.scripts.deployment.spark_options import DELTA_PACKAGE
+from pipelines.undo.queries import queries_of
 from statestore.errors import InvalidInput
 from statestore.failpoints import arm
 from statestore.kafka.producer import TransactionalProducer
@@ -125,6 +127,12 @@ def rows_of(tables):
     return sorted(tuple(row.values()) for table in tables for row in table.to_pylist())
 
 
+class WorkerOfTomorrow(UndoWorker):
+    def run(self):
+        replay_start.now_ms = lambda: now_ms() + DAY_S * 1000
+        return super().run()
+
+
 def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, unique, tmp_path, points):
     with closing(Job(settings, unique, tmp_path / "project", NUMBERS)) as job:
 
@@ -148,8 +156,9 @@ def test_a_running_sum_and_a_delta_table_return_to_before_a_revision(settings, u
         job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
         job.admin.configure(unique, {"retention.ms": str(DAY_S * 1000)})
         job.await_("the retention", lambda: job.admin.configs(unique)["retention.ms"] == str(DAY_S * 1000))
-        a_day_later = patch.object(replay_start, "now_ms", lambda: now_ms() + DAY_S * 1000)
-        with a_day_later, pytest.raises(InvalidInput, match="about to expire"):
+        a_day_later = patch("ops.undo.script_process._WORKER", f"{__name__}:WorkerOfTomorrow")
+        importable = patch.dict(os.environ, PYTHONPATH=str(Path(__file__).parents[3]))
+        with a_day_later, importable, pytest.raises(InvalidInput, match="about to expire"):
             rewind(*job.target, Request())
         assert 7 == len(job.table("rows"))
         job.command(*undo, code=-signal.SIGKILL, ROLLFORWARD_FAILPOINTS=str(points))
@@ -262,12 +271,19 @@ def test_four_year_old_queries_lose_a_bug_despite_a_kill_at_every_step(tmp_path,
             job.command("revert", job.name)
             # One Spark session serves all attempts.
             with ScriptProcess(settings, job.row, lambda *_: None) as script:
-                monkeypatch.setattr("ops.undo.rewind.ScriptProcess", lambda *_: nullcontext(script))
+                monkeypatch.setattr("ops.undo.scripts.ScriptProcess", lambda *_: _Kept(script))
                 kill_at_every_step(job, before_bug, points)
             job.send_day(4)
             job.run_until_end()
             assert job.expected() == job.written()
             assert job.expected()["parsed"] == rows_of([pq.read_table(job.folder / "parsed")]), "a plain listing"
+
+
+class _Kept(nullcontext):
+    """A process that outlives its `with` block."""
+
+    def __getattr__(self, name):
+        return getattr(self.enter_result, name)
 
 
 def run_the_bug(job):

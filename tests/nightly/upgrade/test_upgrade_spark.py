@@ -68,6 +68,10 @@ def test_state_and_restore_points_outlast_the_change_of_spark(settings, unique, 
         world.environment = {}
         rejection = " ".join(world.run_until_end(code=1).stderr.split())
         assert RELEASED_DELTA in rejection and "deploy --replace" in rejection, rejection
+        assert (
+            "Nothing was changed"
+            in world.command("rewind", unique, "--before-revision=2", "--revert", "--dry-run").stdout
+        )
         deploy(100)
         assert [[1, 2, 300, 400]] * 2 == run("1", "3", "4")
 

@@ -111,7 +111,7 @@ class SparkSink(EngineSink):
 
 
 def mark_between_batches(found):
-    """For `ScriptProcess.call`: write the rows 1 and 2 to the query's Parquet sink, and return the mark between them."""
+    """Write the rows 1 and 2 to the query's Parquet sink, and return the mark between them."""
     sink = EngineSink(found.session, "parquet", found.planned.writer.options["path"])
     sink.write([1])
     mark = sink.mark()
@@ -120,5 +120,4 @@ def mark_between_batches(found):
 
 
 def setting_of(found, name):
-    """For `ScriptProcess.call`."""
     return found.session.conf.get(name)

@@ -26,7 +26,6 @@ from ops.scripts.deploy import register_script
 from ops.scripts.spark_state import import_state
 from pipelines.admin.export_point import export_point
 from pipelines.admin.replay import replay
-from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.admin.stages import abort_open
 from pipelines.driver.servers.supervisor import StoreServers
 from pipelines.driver.services import Services
@@ -52,6 +51,7 @@ from pipelines.scripts.spark_state.exportable import why_not_exportable
 from pipelines.scripts.spark_state.script import Importing, ScriptImport
 from pipelines.spark.hadoop import Folder
 from pipelines.spark.session import SparkStart
+from pipelines.undo.on_engine import EngineRewind
 from statestore import failpoints
 from statestore.kafka.admin import Admin
 from statestore.kafka.reader import Reader

@@ -15,13 +15,13 @@ from ops.actions.backfill import backfill, periods_of
 from ops.actions.replace import switch_driver
 from ops.drivers import control
 from ops.scripts.deploy import deploy_script
-from ops.undo.queries import queries_of
 from ops.undo.rewind import preview, rewind
 from pipelines.metastore.deploy import log_of
 from pipelines.metastore.standing_warnings import UNDECLARED_WRITE, StandingWarnings
 from pipelines.plan.backfills import BackfillOptions
 from pipelines.scripts.compiler.lake import stays_on_engine
 from pipelines.scripts.deployment.definition import Request
+from pipelines.undo.queries import queries_of
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from tests.support.repairs.histories import START_S

@@ -10,12 +10,12 @@ from ops.actions.rescale import RescalePlan, rescale
 from pipelines.admin import generation
 from pipelines.admin.recover_at import recover_at
 from pipelines.admin.reset import Target, reset
-from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.admin.stages import abort_open
 from pipelines.metastore.deploy import deployed_chains, deployed_stages
 from pipelines.metastore.statement import start_pipeline, stop_pipeline
 from pipelines.reads.as_of import point_store
 from pipelines.script_runtime.queries.old_rows import require_recomputable
+from pipelines.undo.on_engine import EngineRewind
 from statestore.errors import InvalidInput
 from statestore.snapshots.collect import collect_garbage
 from statestore.snapshots.service import Snapshots

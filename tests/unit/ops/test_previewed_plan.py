@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from ops.undo.plan import Request, RewindPlan
-from ops.undo.query_plan import Difference, QueryPlan, ReaderPlan
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, TablePlan
+from pipelines.undo.query_plan import Difference, QueryPlan, ReaderPlan
+from pipelines.undo.sink_plan import Effect, SinkPlan, TablePlan
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import STOP, RestorePoint
 

@@ -6,8 +6,8 @@ import pytest
 
 from ops.undo import restore
 from ops.undo.plan import Request, RewindPlan
-from ops.undo.query_plan import QueryPlan
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
+from pipelines.undo.query_plan import QueryPlan
+from pipelines.undo.sink_plan import Effect, SinkPlan
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import STOP, RestorePoint
 
@@ -19,7 +19,7 @@ def test_it_fails_and_takes_back_only_the_queries_that_have_lost_rows(monkeypatc
     plans = [QueryPlan(RestorePoint(name, 0, 0, 1, STOP), SinkPlan(each, "", ""), 1) for name, each in EFFECTS.items()]
     plan = RewindPlan("id", "p", Request(at_ms=0), tuple(plans), removed={"emptied": "VERSION AS OF 3"})
     queries = {name: Mock() for name in EFFECTS}
-    queries[expired].check_replay.side_effect = queries[expired].require_input.side_effect = InvalidInput("deleted")
+    queries[expired].require_replayable.side_effect = InvalidInput("deleted")
     monkeypatch.setattr(restore, "queries_of", lambda *_: queries)
     with pytest.raises(InvalidInput, match=r"deleted.*--abandon"):
         restore.Restore(None, Mock(), Mock(), MagicMock(), Mock()).require_replayable(plan)

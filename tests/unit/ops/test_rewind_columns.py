@@ -2,8 +2,8 @@
 
 import pytest
 
-from ops.actions.rewind_columns import with_doubt
 from pipelines.tables.replayed import Doubt, Replayed
+from pipelines.undo.sinks import with_doubt
 from statestore.snapshots.points import RestorePoint
 
 

@@ -7,8 +7,6 @@ import pytest
 
 from ops.undo import planner
 from ops.undo.plan import Request, RewindPlan, RewindResult
-from ops.undo.query_plan import Difference, ReaderPlan
-from pipelines.checkpoint.gaps import Gap, before, before_content
 from pipelines.metastore.command import PIPELINE, put
 from pipelines.metastore.decide import decide
 from pipelines.metastore.function_tables import targets_since, unknown_commands_since
@@ -17,9 +15,11 @@ from pipelines.metastore.validate import DESIRED
 from pipelines.scripts.deployment import definition
 from pipelines.scripts.deployment.declared_tables import Targets, with_tables, writes_advice
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
-from pipelines.tables.delta.log import Commit
+from pipelines.tables.delta.commit import Commit
+from pipelines.tables.delta.offsets import Gap, TableOffset
 from pipelines.tables.delta.undone import _gaps_of
 from pipelines.testing.definitions import EveryTopic, Memory
+from pipelines.undo.query_plan import Difference, ReaderPlan
 from statestore.errors import InvalidInput, Unavailable
 
 REQUEST = definition.Request("p", "job.py")
@@ -144,16 +144,16 @@ def test_a_plan_has_the_differences_and_the_drivers_of_all_its_pipelines():
 @pytest.mark.parametrize(
     ("offset", "place"),
     [
-        (before("t", 4), "before"),
-        (before("t", 3) | {"index": 2}, "before"),
-        (before_content("t", 3), "before"),
-        (before_content("t", -1), "before"),
-        (before("t", 4) | {"index": 0}, "within"),
-        (before("t", 6), "within"),
-        (before_content("t", 4), "within"),
-        (before_content("t", 7), "within"),
-        (before("t", 7), "after"),
-        (before_content("t", 9), "after"),
+        (TableOffset("t", 4), "before"),
+        (TableOffset("t", 3, index=2), "before"),
+        (TableOffset.before_content("t", 3), "before"),
+        (TableOffset.before_content("t", -1), "before"),
+        (TableOffset("t", 4, index=0), "within"),
+        (TableOffset("t", 6), "within"),
+        (TableOffset.before_content("t", 4), "within"),
+        (TableOffset.before_content("t", 7), "within"),
+        (TableOffset("t", 7), "after"),
+        (TableOffset.before_content("t", 9), "after"),
     ],
 )
 def test_where_an_offset_is(offset, place):

@@ -8,11 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.actions.rewind_readers import require_no_stream, with_spark_readers
-from ops.actions.rewind_sinks import check_sink
-from ops.actions.rewind_sql_sinks import sql_copies
-from pipelines.admin.rewind_sink import CheckedSink
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan, sql_sink_plan
 from pipelines.metastore.command import PIPELINE
 from pipelines.metastore.function_calls import Calls, FunctionHistory
 from pipelines.metastore.jobs import decide_job
@@ -23,6 +18,11 @@ from pipelines.sql import parse_pipeline
 from pipelines.tables.base import Checked
 from pipelines.tables.files.removed import Change
 from pipelines.testing.definitions import EveryTopic, Memory
+from pipelines.undo.found import FoundQuery
+from pipelines.undo.readers import require_no_stream, with_spark_readers
+from pipelines.undo.sink_plan import Effect, SinkPlan, sql_sink_plan
+from pipelines.undo.sinks import CheckedSink, check_sink
+from pipelines.undo.sql_sinks import sql_copies
 from statestore.errors import InvalidInput
 
 WRITER = SimpleNamespace(name="other", script=None, revisions=[None])
@@ -36,15 +36,14 @@ def row_of(idempotent=(), code="", **fields):
     return SimpleNamespace(name="p", script=script.to_json(), revisions=[None])
 
 
-def call_without_source(_query, function, *arguments):
+def found_in(row):
     """As for a query that the script starts only after its first wait."""
-    return function(SimpleNamespace(frame=None), *arguments)
+    return FoundQuery(row, None, Script.from_json(row.script).queries[0], None)
 
 
 def plan_of(stores=("aggregate-1",), history=None, **fields):
     stages = [SimpleNamespace(stores=tuple(map(NamedStore, stores)))]
-    script = SimpleNamespace(row=row_of(**fields), call=call_without_source)
-    return check_sink(script, None, "q", None, stages=stages, history=history)
+    return check_sink(found_in(row_of(**fields)), None, None, stages=stages, history=history)
 
 
 class Revisions:
@@ -94,12 +93,14 @@ def test_update_mode_without_updates_appends_to_kafka(stores):
     assert plan_of(stores, sink="kafka events", output_mode="update").needs_allow_repeats
 
 
-def test_the_plan_warns_of_outside_streams_if_it_removes_rows():
-    script = SimpleNamespace(
-        row=row_of(sink="delta /lake/a"),
-        call=lambda *_: CheckedSink("file:///lake/a", Checked("rows are removed"), [], {}),
-    )
-    plan = check_sink(script, SimpleNamespace(pipelines=list), "q", {"url": "file:/lake/a"})
+@pytest.fixture
+def restorable_sink(monkeypatch):
+    checked = CheckedSink("file:///lake/a", Checked("rows are removed"), [], {})
+    monkeypatch.setattr("pipelines.undo.sinks.check_marked", lambda *_: checked)
+
+
+def test_the_plan_warns_of_outside_streams_if_it_removes_rows(restorable_sink):
+    plan = check_sink(found_in(row_of(sink="delta /lake/a")), SimpleNamespace(pipelines=list), {"url": "file:/lake/a"})
     assert plan.removes_rows and "a job outside Rollforward" in plan.warnings[0]
 
 
@@ -221,7 +222,7 @@ def test_the_plan_of_a_sql_query_has_each_sink_that_copies_its_topic(monkeypatch
         CREATE TABLE totals WITH (kafka_topic='totals', sink='db') AS SELECT shop, SUM(n) AS n FROM sales GROUP BY shop;"""
     sinks = [SimpleNamespace(stage=each) for each in parse_pipeline(sql, pipeline="p").sinks]
     settings = SimpleNamespace(sinks={"lake": "delta+s3://lake", "db": "postgresql://me:hunter2@host/db"})
-    monkeypatch.setattr("ops.actions.rewind_sql_sinks.deployed_stages", list)
+    monkeypatch.setattr("pipelines.undo.sql_sinks.deployed_stages", list)
 
     def planned(topic, replaying):
         plan = replace(sql_sink_plan(topic, is_table=True), copies=sql_copies(settings, sinks, replaying, topic))
@@ -253,10 +254,8 @@ def test_undone_changes_leave_the_appended_files_in_their_order():
 
 
 @pytest.mark.parametrize("has_changed", [False, True])
-def test_a_reader_blocks_a_rewind_only_if_rows_follow_the_point(has_changed):
+def test_a_reader_blocks_a_rewind_only_if_rows_follow_the_point(has_changed, restorable_sink, monkeypatch):
     row = row_of(sink="delta /lake/a", sources=(("table", "file:///lake/a"),))
-    checked = CheckedSink("file:///lake/a", Checked("rows are removed"), [], {})
-    answers = {"check_marked": checked, "has_changed_since": has_changed}
-    script = SimpleNamespace(row=row, call=lambda _query, function, _mark: answers[function.__name__])
+    monkeypatch.setattr("pipelines.undo.sinks.has_changed_since", lambda *_: has_changed)
     with pytest.raises(InvalidInput, match="stream from the sink") if has_changed else nullcontext():
-        assert check_sink(script, SimpleNamespace(pipelines=lambda: [row]), "q", {"url": "file:/lake/a"}).removes_rows
+        assert check_sink(found_in(row), SimpleNamespace(pipelines=lambda: [row]), {"url": "file:/lake/a"}).removes_rows

@@ -13,6 +13,7 @@ from pipelines.metastore.revisions import Revision
 from pipelines.plan.key_shape import KeyParts, KeyShape
 from pipelines.plan.replay import ReplayVerdict
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.undo.calls import Description
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import INTERVAL, START, STOP, PointEntry, RestorePoint
 
@@ -47,8 +48,8 @@ def reasons(stored, *, code="then", running=OTHER):
     record = QueryRecord("q", SPARK, "", "", "", "", "", replay=ReplayVerdict(keys=NOW).to_json())
     row = definition_of("shop", {**empty_body(), "script": Script("job.py", "now", queries=(record,)).to_json()}, None)
     scripts = MagicMock()
-    scripts["shop"].row, scripts["shop"].call.return_value = row, NOW
-    scripts.call_earlier.side_effect = [running]
+    scripts["shop"].row, scripts["shop"].describe.return_value = row, Description(keys=NOW)
+    scripts.earlier_keys.side_effect = [running]
     shapes = stored and {name: shape and shape.to_json() for name, shape in stored.items()}
     return " ".join(KeyComparison(scripts, record, row).reasons([Revision(7, None, code, key_shapes=shapes)]))
 

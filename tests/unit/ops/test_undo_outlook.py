@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from ops.undo.differences import judged, of_joiners, with_verdicts
 from ops.undo.outlook import script_outlooks
 from pipelines.config.settings import Settings
 from pipelines.metastore.pipeline_body import empty_body
@@ -13,6 +12,8 @@ from pipelines.metastore.registry import definition_of
 from pipelines.plan.refs import TableRef
 from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.scripts.deployment.definition import SPARK, Inspection, QueryRecord, Script
+from pipelines.undo.differences import of_joiners
+from pipelines.undo.verdicts import judged, with_verdicts
 
 LAKE = "file:///lake/orders"
 
@@ -97,13 +98,12 @@ def test_a_query_of_an_earlier_release_may_join_any_table(backfill, state, may_j
 def test_the_rewound_script_is_judged_again_whatever_an_earlier_release_has_stored():
     old = pipeline("shop", query("j", replay={}), query("k", replay={}, backfill={"needs_current_tables": True}))
     verdicts = {"j": ReplayVerdict(joins=(TableRef(LAKE),)), "k": ReplayVerdict(joins=(TableRef(""),))}
-    script = SimpleNamespace(row=old, call=lambda name, _function: verdicts[name])
-    assert ["shop.j"] == [each.query for each in of_joiners([with_verdicts(script)], LAKE)]
+    assert ["shop.j"] == [each.query for each in of_joiners([with_verdicts(old, verdicts.get)], LAKE)]
 
 
 @pytest.mark.parametrize(("stored", "differs"), [({}, False), ({"filters": "a"}, False), ({"filters": "b"}, True)])
 def test_a_filter_that_changes_between_two_runs_of_a_script_is_a_difference(stored, differs):
-    # The calls with arguments ask for changed joins.
-    script = SimpleNamespace(call=lambda _query, _function, *more: [] if more else ReplayVerdict(filters="a"))
     record = query(replay=stored and ReplayVerdict(**stored).to_json())
-    assert [True] * differs == ["another filter" in each for each in judged(script, record, 0)[1]]
+    assert [True] * differs == [
+        "another filter" in each for each in judged(record, ReplayVerdict(filters="a"), list)[1]
+    ]

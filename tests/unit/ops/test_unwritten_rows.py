@@ -6,11 +6,11 @@ import pytest
 
 from ops.actions.unwritten_rows import _has_caught_up
 from ops.undo.plan import Request, RewindPlan
-from ops.undo.query_plan import QueryPlan
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.metastore.positions import Position
 from pipelines.metastore.undone_rows import UNDONE_ROWS, with_undone_rows
 from pipelines.reads.backlog import Backlog
+from pipelines.undo.query_plan import QueryPlan
+from pipelines.undo.sink_plan import Effect, SinkPlan
 from statestore.snapshots.points import STOP, RestorePoint
 
 UNMEASURABLE = Backlog(is_measurable=False)

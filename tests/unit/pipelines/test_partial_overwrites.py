@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pipelines.tables.delta.log import Commit
+from pipelines.tables.delta.commit import Commit
 from pipelines.tables.delta.overwrites import first_partial_overwrite
 
 REPLACE = "CREATE OR REPLACE TABLE AS SELECT"

@@ -3,11 +3,11 @@
 import json
 from contextlib import closing
 
-from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import deploy_script
 from pipelines.reads.as_of import point_store
+from pipelines.undo.on_engine import EngineRewind
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer
 from tests.support.console.fixtures import desk

@@ -6,11 +6,9 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import Producer
 
-from pipelines.admin.replay_start import ReplayStart
-from pipelines.admin.rewind_backfills import backfill_refusal, backfills_since
-from pipelines.admin.rewind_engine import EngineRewind
-from pipelines.admin.rewind_input import TopicInput
-from pipelines.admin.rewind_offsets import QueryInputs
+from pipelines.admin.replay_input.query import QueryInputs
+from pipelines.admin.replay_input.start import ReplayStart
+from pipelines.admin.replay_input.topic import TopicInput
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.recomputes import Recomputes
@@ -19,6 +17,8 @@ from pipelines.plan.replay import ReplayVerdict
 from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
 from pipelines.plan.subscriptions import Subscriptions
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
+from pipelines.undo.backfills import backfill_refusal, backfills_since
+from pipelines.undo.on_engine import EngineRewind
 from statestore.errors import InvalidInput
 from statestore.kafka.admin import Admin
 from statestore.kafka.producer import TransactionalProducer

@@ -6,13 +6,13 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from ops.drivers.driver_status import query_statuses
-from ops.undo.queries import queries_of
 from pipelines.scripts.compiler.function_tables import require_declarable
 from pipelines.scripts.deployment.definition import Script
 from pipelines.tables.arrow.support import why_spark_writes
 from pipelines.tables.delta.log import NOTE_SETTING
 from pipelines.tables.owner import stamps_of
 from pipelines.tables.writer import Writer
+from pipelines.undo.queries import queries_of
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms

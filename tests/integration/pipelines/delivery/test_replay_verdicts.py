@@ -8,7 +8,6 @@ import pytest
 from pyspark.sql import functions as F
 from pyspark.sql.streaming.stateful_processor import StatefulProcessor
 
-from pipelines.admin.replay_checks import changed_joins, shape_of
 from pipelines.plan.refs import TableRef
 from pipelines.plan.replay import Cause
 from pipelines.scripts.compiler.catalyst import jvm
@@ -19,6 +18,8 @@ from pipelines.scripts.compiler.lineage import replay_verdict, with_lineage
 from pipelines.scripts.compiler.replay_differences import replay_causes
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
 from pipelines.tables.writer import Writer
+from pipelines.undo.shapes import shape_of
+from pipelines.undo.verdicts import changed_joins
 
 RECENT = "timestamp > current_timestamp() - INTERVAL 60 SECONDS"
 

@@ -9,8 +9,6 @@ import pytest
 from pyspark.java_gateway import ensure_callback_server_started
 from pyspark.sql import SparkSession
 
-from pipelines.admin.on_spark.in_script import require_table_input
-from pipelines.admin.on_spark.points import StreamedTable
 from pipelines.delivery.callback import GuardedCallback
 from pipelines.delivery.sinks import sink_of
 from pipelines.plan.refs import SinkKind, SinkRef
@@ -21,8 +19,10 @@ from pipelines.tables.delta.log import DeltaLog
 from pipelines.tables.marks import restorable_sink
 from pipelines.tables.open import open_sink
 from pipelines.tables.owner import identity_of
-from pipelines.tables.sources import unread_since
+from pipelines.tables.sources import TableOffset, unread_since
 from pipelines.tables.writer import Writer
+from pipelines.undo.checkpoints import require_table_input
+from pipelines.undo.points import StreamedTable
 from statestore.errors import InvalidInput
 from tests.support.delivery.restores import SCHEMA, EngineSink
 from tests.support.delivery.table_contract import COLUMNS, Subject, TableContract
@@ -122,12 +122,15 @@ def test_a_function_on_the_engine_has_an_active_session_as_on_spark(session):
 def test_a_catalog_managed_source_is_rejected_by_name_and_shows_its_lag(session, managed):
     session.sql(f"INSERT INTO {managed} (n) VALUES (1)")
     log = DeltaLog(session, name=managed)
-    path, start = log.folder.url(), {"reservoirVersion": 1, "isStartingVersion": False, "index": -1}
+    path, start = (
+        log.folder.url(),
+        {"reservoirId": "id", "reservoirVersion": 1, "isStartingVersion": False, "index": -1},
+    )
     assert unread_since(session, {"description": f"DeltaSource[{path}]", "endOffset": start}) < math.inf
     read = {**start, "reservoirVersion": 2}
     assert math.inf == unread_since(session, {"description": f"DeltaSource[{path}]", "endOffset": read})
     with pytest.raises(InvalidInput, match="catalog-managed"):
-        require_table_input(session, [StreamedTable(path, [])], start, read, None)
+        require_table_input(session, [StreamedTable(path, [])], TableOffset.from_json(start), None, None)
 
 
 def test_the_engines_file_sink_has_its_folder_before_its_first_batch(session, tmp_path):

@@ -11,7 +11,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from ops.routes.query_routes import query_routes
-from pipelines.admin import rewind_offsets
+from pipelines.admin.replay_input import query as query_input
 from pipelines.metastore.api import create_app
 from statestore.errors import InvariantBroken
 from statestore.failpoints import REWRITE_CHAIN_POINTS, REWRITE_POINTS, arm
@@ -107,7 +107,7 @@ def test_a_rewind_is_rejected_if_a_stream_reads_the_table_or_deletions_may_be_co
     assert "read the results twice" in told and "drop the downstream queries" in told
     configure(flows.admin, f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
     assert rewound(desk, "--at", then, "--query", "located", "--dry-run")
-    monkeypatch.setattr(rewind_offsets, "now_ms", lambda: 2**50)
+    monkeypatch.setattr(query_input, "now_ms", lambda: 2**50)
     told = desk.cli("recover", "@", "--at", then, "--query", "located", code=1)
     assert "deleted rows could come back" in told and "delete.retention.ms" in told
 
@@ -123,7 +123,7 @@ def test_a_clone_can_accept_gaps_in_a_source_table(desk, monkeypatch):
         producer.commit()
     flows.advance()
     configure(flows.admin, f"{desk.name}_a", {"cleanup.policy": "compact", "min.compaction.lag.ms": str(2**60)})
-    monkeypatch.setattr(rewind_offsets, "now_ms", lambda: 2**50)
+    monkeypatch.setattr(query_input, "now_ms", lambda: 2**50)
     clone = ("clone", "@", "--as", f"{desk.name}_copy", "--at", then, "--stopped")
     assert "--accept-compaction" in desk.cli(*clone, code=1)
     desk.cli(*clone, "--accept-compaction")

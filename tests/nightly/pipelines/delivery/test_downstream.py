@@ -193,7 +193,7 @@ def test_a_reader_gets_what_another_writer_has_appended_during_the_rewind(lake, 
     source.rewind()
     source.run()
     # As for a long log.
-    with patch("pipelines.tables.delta.undone._READ_SINGLY_MAX", 0):
+    with patch("pipelines.spark.many_files._NAMES_MAX", 2):
         reader.run()
     assert [1, 2, 7] == lake.rows("bronze") == lake.rows("silver")
 

@@ -86,7 +86,7 @@ def test_a_new_reader_does_not_start_while_the_gaps_cannot_be_read(lake, source)
         "silver", q=lambda job: job.to(job.stream("bronze", startingVersion=0, skipChangeCommits=True), "silver")
     )
     with (
-        patch("pipelines.tables.delta.log.DeltaLog.commit", side_effect=CALL_ERRORS[-1]("the storage is down")),
+        patch("pipelines.tables.delta.log.read_files", side_effect=CALL_ERRORS[-1]("the storage is down")),
         pytest.raises(Unavailable, match=r"cannot check the log.*the storage is down.*start the pipeline again"),
     ):
         reader.run()

@@ -39,10 +39,11 @@ def test_readers_that_have_recorded_no_id_have_never_run_or_use_a_name(lake, uni
 
 
 def test_a_joiner_and_another_writer_are_found_too(lake):
+    # A function that names `lake` would reach the joiner's DataFrames, and count as joining them.
+    path = lake.path("bronze")
+
     def appending(job):
-        return job.numbers().writeStream.foreachBatch(
-            lambda batch, _: batch.write.save(lake.path("bronze"), "delta", "append")
-        )
+        return job.numbers().writeStream.foreachBatch(lambda batch, _: batch.write.save(path, "delta", "append"))
 
     source = lake.deploy("bronze", q=appending, writes={"q": "bronze"})
     feed(source, 1)

@@ -7,11 +7,10 @@ import pyarrow as pa
 import pytest
 from pyspark.errors import StreamingQueryException
 
-from pipelines.checkpoint.gaps import before
 from pipelines.tables.delta.definition import TYPE_CHANGES
 from pipelines.tables.delta.log import DeltaLog
 from pipelines.tables.delta.source import why_unreadable
-from pipelines.tables.sources import WHOLE_TABLE
+from pipelines.tables.sources import TableOffset
 from tests.integration.pipelines.delivery.test_restored_definitions import Declared
 from tests.support.delivery.definitions import LoggedTable, column, defined
 
@@ -71,10 +70,9 @@ def test_a_source_is_unreadable_exactly_if_deltas_stream_fails(session, tmp_path
     table = LoggedTable(tmp_path / "t", "columnMapping", "typeWidening", "invariants")
     table.commit(old, id=[1], n=pa.array([2], pa.int32() if change == "widened" else pa.int64()))
     table.commit(new)
-    log, start = DeltaLog(session, path=str(table.path)), before(table.id, 0)
-    end = start | WHOLE_TABLE
+    log, start = DeltaLog(session, path=str(table.path)), TableOffset(table.id, 0)
 
-    found = why_unreadable(log, (), start, end)
+    found = why_unreadable(log, (), start, None)
 
     assert reason in found and bool(reason) == bool(found)
     rows = session.readStream.load(str(table.path), "delta", startingVersion=0)

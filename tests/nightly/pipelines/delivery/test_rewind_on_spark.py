@@ -10,10 +10,10 @@ from unittest.mock import patch
 import pytest
 from pyspark.errors import StreamingQueryException
 
-from pipelines.admin.rewind_sink import function_objection
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.script_runtime.queries import spark_points
+from pipelines.undo.sinks import function_objection
 from statestore import failpoints
 from statestore.errors import Unavailable
 from statestore.snapshots.points import INTERVAL, REPLACEMENT, STOP, PointStore
@@ -118,7 +118,7 @@ def test_a_functions_source_shows_that_it_would_write_twice(job_of, tmp_path):
     for function in (overwrites, appends, appends_once_per_id):
         job.sink = function
         job.run()
-        assert (function is not overwrites) == bool(job.call(QUERY, function_objection, Calls(), ()))
+        assert (function is not overwrites) == bool(function_objection(job.found(), Calls(), ()))
 
 
 @pytest.mark.parametrize("sink", ["parquet", "delta"])

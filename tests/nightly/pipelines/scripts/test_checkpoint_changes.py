@@ -10,13 +10,15 @@ from unittest.mock import patch
 
 import pytest
 
+from ops.undo.script_process import ScriptProcess
 from pipelines.metastore.embedded import execute
 from pipelines.metastore.statement import Job, add_query, drop_pipeline
-from pipelines.script_runtime.calls import _Calls
 from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.script_runtime.queries.changed_checkpoints import CheckpointChanges
 from pipelines.script_runtime.queries.shared_checkpoints import SharedCheckpoints
 from pipelines.scripts.deployment.variables import Secrets, script_folder
+from pipelines.undo.calls import Question
+from statestore.errors import InvalidInput
 from tests.integration.pipelines.scripts import test_checkpoint_changes as in_ci
 from tests.integration.pipelines.scripts.test_checkpoint_changes import TAKEN, delete, job_of, rejected
 from tests.support.checkpoint_jobs import QUERY
@@ -196,9 +198,9 @@ def test_a_checkpoint_that_is_already_shared_belongs_to_the_pipeline_that_has_ru
 
     error = rejected(first.run, match=f"{TAKEN}.*{second.name}")
     # A rewind would move the checkpoint back.
-    calls = _Calls(first.row, first.settings, None)
-    calls.run_script()
-    assert TAKEN in str(calls.answer(QUERY, lambda _found: None, ()))
+    with ScriptProcess(first.settings, first.row, print) as script, pytest.raises(InvalidInput) as raised:
+        script.describe(QUERY, Question())
+    assert TAKEN in str(raised.value)
     second.deploy(tmp_path / "checkpoint")
     assert [1, 2] == second.run()
     first.follow(error, "--start-fresh")

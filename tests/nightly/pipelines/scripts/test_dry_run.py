@@ -23,10 +23,10 @@ writer.queryName("totals").outputMode("update").start().awaitTermination()
 def test_a_dry_run_of_a_new_script_reports_what_its_deploy_then_does(site, kafka, tmp_path, monkeypatch):
     inspect, inspections = deploy._inspect, []
 
-    def inspect_once(*arguments):
+    def inspect_once(*arguments, **options):
         """Each inspection starts a JVM, and they would all find the same."""
         if not inspections:
-            inspections.append(inspect(*arguments))
+            inspections.append(inspect(*arguments, **options))
         return inspections[0]
 
     def run(*words):

@@ -8,10 +8,10 @@ from unittest.mock import patch
 
 import pytest
 
-from ops.actions.script_process import ScriptProcess
 from ops.scripts.deploy import deploy_script
-from pipelines.admin.replay_checks import shape_of
+from ops.undo.script_process import ScriptProcess
 from pipelines.scripts.deployment.definition import Request
+from pipelines.undo.calls import Question
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from tests.integration.pipelines.scripts.test_kept_data import lake, shown, tables, world
@@ -71,7 +71,7 @@ def test_only_the_first_start_changes_tables_and_writes_seeds(world, lake):
 
     # A rewind's checks run in such a process.
     with ScriptProcess(world.settings, world.registry.pipeline(world.name), lambda *_: None) as process:
-        process.call("sold", shape_of)
+        process.describe("sold", Question(shape=True))
         assert (lake / "prices").exists()
     assert tables(lake) == (["audit", "orders"], 1, 0)
     assert "orders (job.py:15)" in process.skipped[0] and process.remains == []

@@ -57,7 +57,7 @@ def require_exact_results(world):
 def finishers(world):
     found = psutil.process_iter(["cmdline", "environ"])
     mine = (each for each in found if (each.info["environ"] or {}).get("ROLLFORWARD_HOME") == str(world.settings.home))
-    return [each for each in mine if "pipelines.script_runtime.finisher" in each.info["cmdline"]]
+    return [each for each in mine if "pipelines.script_runtime.finisher:FinishWorker" in each.info["cmdline"]]
 
 
 def test_the_previous_version_finishes_a_partly_committed_batch_and_nothing_more(world, points):

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from ops.actions.rescale import RescalePlan, rescale
 from pipelines.admin.recover_at import recover_at
 from pipelines.admin.reset import Target, reset
-from pipelines.admin.rewind_engine import EngineRewind
 from pipelines.admin.stages import abort_open
 from pipelines.metastore.statement import start_pipeline
 from pipelines.reads.as_of import point_store
+from pipelines.undo.on_engine import EngineRewind
 from statestore.errors import InvalidInput
 from statestore.failpoints import REWRITE_CHAIN_POINTS, REWRITE_POINTS, REWRITE_UNDO_POINTS
 from statestore.log.batch_log import Recompute

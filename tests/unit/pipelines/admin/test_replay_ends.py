@@ -2,7 +2,7 @@
 
 import pytest
 
-from pipelines.admin.replay_ends import replay_ends
+from pipelines.admin.replay_input.ends import replay_ends
 from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
 from pipelines.plan.subscriptions import Subscriptions
 from statestore.errors import InvalidInput

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from pipelines.tables.delta.log import Commit, are_rows_unchanged
+from pipelines.tables.delta.commit import Commit
+from pipelines.tables.delta.log import are_rows_unchanged
 
 
 def commit(operation, removed="", added="", application=None):

@@ -7,8 +7,6 @@ from dataclasses import asdict
 import pytest
 
 from ops.undo.plan import Request, RewindPlan
-from ops.undo.query_plan import QueryPlan
-from pipelines.admin.rewind_sink_plan import Effect, SinkPlan
 from pipelines.metastore.command import PIPELINE
 from pipelines.metastore.decide import decide
 from pipelines.metastore.statement import BEGIN, END, PLAN, Job, RewindStep, add_query, deploy_job, rewind_step
@@ -16,6 +14,8 @@ from pipelines.plan.stage import SCRIPT, Stage, StageInput, StageOutput
 from pipelines.plan.subscriptions import Subscriptions
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
 from pipelines.testing.definitions import EveryTopic, Memory
+from pipelines.undo.query_plan import QueryPlan
+from pipelines.undo.sink_plan import Effect, SinkPlan
 from statestore.snapshots.points import STOP, RestorePoint
 
 

@@ -1,10 +1,8 @@
 """Which `on_error` applies to a revision of a script."""
 
 import os
-import pickle
 from dataclasses import dataclass
-from io import BytesIO
-from unittest.mock import MagicMock, patch
+from unittest.mock import patch
 
 import pytest
 
@@ -49,9 +47,7 @@ def test_old_code_finishes_its_batch_under_the_deployed_revisions_choice():
     old = {"code": "old", "packages": {}, "on_error": "default"}
     new = {"code": "new", "packages": {}, "on_error": "dead-letter"}
     body = {"script": new, "earlier": [{"revision": 1, "script": old}]}
-    child = MagicMock(stdin=BytesIO(), returncode=0)
-    with patch("subprocess.Popen") as popen:
-        popen.return_value.__enter__.return_value = child
+    with patch("pipelines.script_runtime.earlier_versions.Child") as child:
         versions = EarlierVersions(Row("p", 2, new), body, Settings(), lambda: False)
         versions._run({Unfinished("q", 0, "old", 1)}, runs_others=False)
-    assert Row("p", 1, {**old, "on_error": "dead-letter"}) == pickle.loads(child.stdin.getvalue())[0]
+    assert Row("p", 1, {**old, "on_error": "dead-letter"}) == child.call_args.args[1][0]

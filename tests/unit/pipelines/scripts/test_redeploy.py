@@ -7,7 +7,6 @@ import pytest
 
 from ops.cli.deploy_script import _show_dry_run
 from ops.undo.outlook import Outlook
-from pipelines.admin.rewind_sink_plan import Effect
 from pipelines.config.settings import Settings
 from pipelines.metastore import topic_preview
 from pipelines.script_runtime.inspection import Inspector
@@ -18,6 +17,7 @@ from pipelines.scripts.deployment.bundle import collect
 from pipelines.scripts.deployment.definition import ROLLFORWARD, SPARK, Inspection, QueryRecord, Request, Script
 from pipelines.scripts.deployment.variables import Secrets
 from pipelines.tables.writer import Writer
+from pipelines.undo.sink_plan import Effect
 from statestore.errors import InvalidInput
 
 KNOWN = QueryRecord("out", SPARK, STATELESS.reason, "", "foreach", "at-least-once", "rows come again")

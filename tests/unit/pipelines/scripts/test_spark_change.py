@@ -1,11 +1,9 @@
 """Which versions of Spark are accepted, and what a change of version does to a deployed script."""
 
-import pickle
 import tomllib
 from dataclasses import replace
-from io import BytesIO
 from pathlib import Path
-from unittest.mock import MagicMock, patch
+from unittest.mock import patch
 
 import pytest
 from packaging.requirements import Requirement
@@ -156,12 +154,10 @@ def test_old_code_finishes_its_batch_with_its_jars_if_they_are_for_the_installed
     EarlierVersions(definition, {"script": old}, Settings(home=tmp_path, spark_jars=jars), lambda: False).note_jars()
 
     body = {"script": new, "earlier": [{"revision": 1, "script": old}]}
-    child = MagicMock(stdin=BytesIO(), returncode=0)
-    with patch("subprocess.Popen") as popen:
-        popen.return_value.__enter__.return_value = child
+    with patch("pipelines.script_runtime.earlier_versions.Child") as child:
         versions = EarlierVersions(definition, body, Settings(home=tmp_path), lambda: False)
         versions._run({Unfinished("q", 0, "old", 1)}, runs_others=False)
-    assert (jars if is_used else []) == list(pickle.loads(child.stdin.getvalue())[1].spark_jars)
+    assert (jars if is_used else []) == list(child.call_args.args[1][1].spark_jars)
 
 
 def test_the_exclusions_that_0_8_0_added_to_delta_make_no_other_script():

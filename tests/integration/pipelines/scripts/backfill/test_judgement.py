@@ -11,7 +11,6 @@ from pyspark.sql import functions as F
 
 from ops.actions.function_warnings import function_warnings
 from ops.actions.replace import current_body
-from ops.actions.rewind_sinks import check_sink
 from pipelines.backfill.scripts.judgement import objection_to
 from pipelines.backfill.scripts.live_calls import LiveCalls
 from pipelines.delivery.callback import GuardedCallback
@@ -23,6 +22,7 @@ from pipelines.metastore.standing_warnings import StandingWarnings
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.periods import HOUR_MS
 from pipelines.scripts.deployment.definition import Script
+from pipelines.undo.sinks import check_sink
 from tests.support.spark_rewinds import QUERY, SparkJob
 from tests.support.waiting import await_
 
@@ -161,7 +161,7 @@ class DeclaredJob(SparkJob):
 
     def sink_plan(self):
         history = FunctionHistory.of(current_body(self.settings, self.registry, self.name), QUERY)
-        return check_sink(self, self.registry, QUERY, None, history=history)
+        return check_sink(self.found(), self.registry, None, history=history)
 
     def deploy_warnings(self):
         return function_warnings(self.registry, self.name)
