@@ -9,10 +9,10 @@ from functools import partial
 
 import structlog
 
-from pipelines.admin import rewind_engine as restore
 from pipelines.delivery.sql import parquet
 from pipelines.delivery.stage import DELIVERY
 from pipelines.metastore.statement import start_pipeline
+from pipelines.undo import on_engine
 from statestore.snapshots import service as snapshot_service
 from tests.support.simulation import ambushes, clients, epilogues, errors, servers, thresholds
 from tests.support.simulation.audits import Audits
@@ -237,7 +237,7 @@ def connect(world, folder):
     snapshot_service.open_objects = lambda _config: world.snapshots
     parquet.open_objects = lambda _config: world.lake
     # Backfill requests are in the database, which the simulation leaves out.
-    restore.backfills_since = lambda *_: ()
+    on_engine.backfills_since = lambda *_: ()
 
 
 def _checking(check):
