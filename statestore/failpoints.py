@@ -221,7 +221,7 @@ PIPELINE_REWIND_POINTS = (
 )
 # When a pipeline is marked as stopped for the preview of its rewind.
 PREVIEW_POINTS = ("rewind.held-for-preview",)
-# With declared tables: in a driver after a call of the function, and in a rewind after each table.
+# With a function's tables: in a driver after a call of the function, and in a rewind after each table.
 FUNCTION_TABLE_POINTS = ("function.before-marks", "rewind.table-restored")
 # In a driver, before and after it records a write that --writes does not declare.
 UNDECLARED_WRITE_POINTS = ("function.before-target", "function.target-recorded")
@@ -302,6 +302,8 @@ LAKE_METADATA_POINTS = ("lake.metadata-written", "lake.metadata-deleted")
 ARROW_POINTS = ("arrow.uploaded", "arrow.before-commit", "arrow.committed")
 # In a write inside `foreachBatch`, or to a SQL pipeline's sink. "committed" is for JDBC, and "in-publish" for files.
 WRITE_POINTS = ("write.before-commit", "write.committed", "write.in-publish", "write.done")
+# Once a function's append of files is committed and recorded for a rewind, before the first of them shows.
+APPEND_RECORD_POINTS = ("write.recorded",)
 # Around a rewind's restore of a Delta or file sink; and in an exchange of files that can be undone.
 SINK_RESTORE_POINTS = ("sink.before-restore", "sink.restored")
 KEPT_FILE_POINTS = ("sink.exchange-noted", "sink.file-kept")
@@ -314,6 +316,7 @@ ALL_POINTS = (
     *LAKE_CHECKPOINT_POINTS,
     *LAKE_METADATA_POINTS,
     *WRITE_POINTS,
+    *APPEND_RECORD_POINTS,
     *SCRIPT_POINTS,
     *PART_POINTS,
     *SHORTEN_POINTS,

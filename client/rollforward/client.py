@@ -214,6 +214,8 @@ class Client:
         queries: Sequence[str] = (),
         allow_differences: Sequence[str] = (),
         downstream: bool = False,
+        writes: Sequence[str] = (),
+        allow_lost_edits: Sequence[str] = (),
         dry_run: bool = False,
         previewed_revision: int | None = None,
         previewed_plan: str = "",
@@ -237,9 +239,9 @@ class Client:
             "dry_run": dry_run,
             "previewed_revision": previewed_revision,
         }
-        if previewed_plan:
-            # A server of 0.8.0 rejects the field.
-            request["previewed_plan"] = previewed_plan
+        # A server of 0.8.0 rejects these fields.
+        newer = {"previewed_plan": previewed_plan, "writes": writes, "allow_lost_edits": allow_lost_edits}
+        request.update({name: value for name, value in newer.items() if value})
         return self.begin(pipeline, request, key=key, wait=wait)
 
     def revert(

@@ -103,7 +103,7 @@ Writes = Annotated[
     list[str] | None,
     typer.Option(
         metavar="QUERY=TABLE[,TABLE]",
-        help="Declare that the query's foreachBatch function changes only these Delta tables, and is their only writer. "
+        help="Declare that the query's foreachBatch function writes only these Delta tables and folders, and only through Spark. "
         "A rewind then restores them.",
     ),
 ]
@@ -181,7 +181,7 @@ def deploy(
     with registry_of(settings) as registry:
         if dry_run:
             found, changes = dry_run_script(request, settings, registry)
-            undo = script_outlooks(settings, registry, pipeline, found)
+            undo = script_outlooks(settings, registry, pipeline, found, registry.find(pipeline))
             _show_dry_run(settings, pipeline, found, changes, undo, json=json)
             require_replaceable(settings, registry, pipeline, changes, request.allow_differences)
             return
@@ -195,7 +195,7 @@ def deploy(
         switch.begin(settings, registry, before, done.row, replaces=request.replaces)
         scheduled, warnings = schedule.current_schedule(settings, registry, pipeline)
         assert done.inspection is not None
-        undo = script_outlooks(settings, registry, pipeline, done.inspection)
+        undo = script_outlooks(settings, registry, pipeline, done.inspection, before)
     script, dagster = done.script, schedule.reload_dagster(settings) if done.changed else ""
     plans = plans_of(done.row)
     if json:

@@ -38,7 +38,8 @@ def rewind(
         ),
     ] = None,
     before_revision: Annotated[
-        int | None, typer.Option(metavar="REVISION", min=1, help="Go back to the deploy of this revision.")
+        int | None,
+        typer.Option(metavar="REVISION", min=1, help="Go back to the deploy of this revision; 1 is the start."),
     ] = None,
     revert: Annotated[
         bool, typer.Option("--revert", help="With --before-revision: also deploy the code from before it.")
@@ -73,11 +74,25 @@ def rewind(
             "--stop", help="Stop the pipeline before the checks. It stays stopped unless the rewind goes ahead."
         ),
     ] = False,
+    writes: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[PIPELINE.]QUERY=TABLE[,TABLE]",
+            help="Restore these tables of a foreachBatch function, with the promise of `deploy --writes`. Repeat it for several.",
+        ),
+    ] = None,
+    allow_lost_edits: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[PIPELINE.]QUERY",
+            help="Also undo the DELETEs and UPDATEs that others have run on this query's tables. Repeat it for several.",
+        ),
+    ] = None,
 ) -> None:
     """Take a pipeline back to a restore point, so that it processes its input again from there.
 
     Use it when everything since a known time is wrong. State and offsets go back to that point. Delta appends and files
-    are removed, the tables of `deploy --writes` are restored, and SQL tables are corrected. Other sinks get the later rows again.
+    are removed, the tables of `--writes` are restored, and SQL tables are corrected. Other sinks get the later rows again.
 
     It stops the pipeline, and starts it again if it was running. It keeps the deployed code, so fix or revert that first.
     """
@@ -91,6 +106,8 @@ def rewind(
         tuple(queries or ()),
         tuple(allow_differences or ()),
         downstream,
+        writes=tuple(writes or ()),
+        allow_lost_edits=tuple(allow_lost_edits or ()),
     )
     if json and not (yes or dry_run):
         raise typer.BadParameter("--json cannot ask for confirmation; add --yes")

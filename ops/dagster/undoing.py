@@ -66,6 +66,13 @@ class RewindConfig(ConfirmedConfig):
         default=[], description="Accept that these queries, each as [PIPELINE.]QUERY, can lose rows or get others."
     )
     downstream: bool = Field(default=False, description="Also rewind the queries that stream from its Delta tables.")
+    writes: list[str] = Field(
+        default=[],
+        description="Restore these tables of functions, each as [PIPELINE.]QUERY=TABLE[,TABLE]. You make the promise of --writes.",
+    )
+    allow_lost_edits: list[str] = Field(
+        default=[], description="Also undo the DELETEs and UPDATEs of others in the tables of these queries."
+    )
     stop: bool = Field(
         default=False, description="Stop the pipeline before the preview. The confirmation starts it again."
     )
@@ -102,7 +109,8 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
         row = work.definition()
         target = _time_ms(config.at), config.before_revision or None, config.revert
         named = tuple(config.queries), tuple(config.allow_differences)
-        request = Request(*target, config.allow_repeats, *named, config.downstream, config.previewed_plan)
+        tables = tuple(config.writes), tuple(config.allow_lost_edits)
+        request = Request(*target, config.allow_repeats, *named, config.downstream, config.previewed_plan, *tables)
         if not request.has_target and row.rewind is None:
             raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
         if not config.confirm:
@@ -116,11 +124,15 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
                 # The revert may need those of the preview.
                 allow_differences=list(dict.fromkeys([*plan.request.allow_differences, *plan.differs])),
                 stop=False,
+                # An edit may be an erasure, which no click must bring back.
+                allow_lost_edits=[],
             )
             link = launchpad_link(REWIND_JOB, REWIND_OP, accepted)
             twice = f", and write the later rows of {', '.join(plan.repeats)} twice" if plan.repeats else ""
             lossy = f", and accept that {', '.join(plan.differs)} can lose rows" if plan.differs else ""
             link = f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})"
+            if plan.loses_edits:
+                link += markdown.text(f", after you add `allow_lost_edits: [{', '.join(plan.loses_edits)}]` there")
             _report_preview(context, plan.lines(), link, is_stopped=work.definition().awaits_undo)
             return plan.to_json()
         _before_change(context, row, _downstream_of(work, row) if config.downstream else ())
@@ -170,10 +182,10 @@ def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object)
 
 
 def _downstream_of(work: Work, row: PipelineDefinition) -> list[PipelineDefinition]:
-    from pipelines.scripts.deployment.lineage import downstream_readers, records_of, restorable_outputs
+    from pipelines.scripts.deployment.lineage import downstream_readers, records_of
 
     rows = work.registry.pipelines()
-    readers = downstream_readers(rows, (each for record in records_of(row) for each in restorable_outputs(record)))
+    readers = downstream_readers(rows, (each for record in records_of(row) for each in record.outputs))
     return [each for each in rows if any(reader.pipeline == each.name for reader in readers)]
 
 

@@ -100,7 +100,8 @@ def query_statuses(queries: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any]
     """What `status` says of each query, given the stored records of a script."""
     targets = {each["name"]: Targets(each.get("declared_tables", ()), each.get("seen_targets", ())) for each in queries}
     return tuple(
-        {**_query_status(each), "undo_advice": writes_advice(each["name"], targets) or None} for each in queries
+        {**_query_status(each), "undo_advice": writes_advice(each["name"], targets[each["name"]]) or None}
+        for each in queries
     )
 
 

@@ -30,7 +30,13 @@ from pipelines.metastore.membership import WAYS_ON, is_stranger
 from pipelines.metastore.progress import LATE_S, Condition, Trouble, judge
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import FINISHED, RUNNING, DriverRow, PipelineDefinition, Registry
-from pipelines.metastore.standing_warnings import DISCARDED_DEFINITION, SHARED_NAME, StandingWarning, StandingWarnings
+from pipelines.metastore.standing_warnings import (
+    DISCARDED_DEFINITION,
+    SHARED_NAME,
+    UNDO_LIMITS,
+    StandingWarning,
+    StandingWarnings,
+)
 from pipelines.metastore.stored_failure import StoredFailure, failures_of
 from pipelines.metastore.trust import started_elsewhere
 from pipelines.metastore.trust_table import Authenticity, not_authenticated
@@ -471,9 +477,11 @@ def _standing(
     subjects = {
         DISCARDED_DEFINITION: "after discarding a definition",
         SHARED_NAME: "with a name that another service has",
+        **dict.fromkeys(UNDO_LIMITS, "with a limit on undo"),
     }
-    subject = subjects.get(warnings[0].kind, "with rows to repair")
-    return Health.WARNING, f"{headline}, {subject}", warnings[0].describe(row.name)
+    first = min(warnings, key=lambda each: each.kind in UNDO_LIMITS)
+    subject = subjects.get(first.kind, "with rows to repair")
+    return Health.WARNING, f"{headline}, {subject}", first.describe(row.name)
 
 
 def _moved(row: PipelineDefinition, state: str) -> _Outcome:

@@ -163,6 +163,10 @@ class RewindIn(OperationIn):
     queries: list[str] = Field([], description="Rewind only these queries. Empty for all.")
     allow_differences: list[str] = Field([], description="Queries that may lose rows, each as `[PIPELINE.]QUERY`.")
     downstream: bool = Field(False, description="Also rewind the queries that stream from its Delta tables.")
+    writes: list[str] = Field(
+        [], description="Tables of functions to restore, each as `[PIPELINE.]QUERY=TABLE[,TABLE]`."
+    )
+    allow_lost_edits: list[str] = Field([], description="Queries whose tables may lose the edits of others.")
     dry_run: bool = False
     previewed_revision: int | None = Field(None, ge=1, description=_PREVIEWED)
     previewed_plan: str = Field("", max_length=64, description=_PREVIEWED_PLAN)
@@ -178,7 +182,8 @@ class RewindIn(OperationIn):
     def _request(self) -> Request:
         target = None if self.at is None else _ms(self.at), self.before_revision, self.revert
         named = tuple(self.queries), tuple(self.allow_differences)
-        return Request(*target, self.allow_repeats, *named, self.downstream, self.previewed_plan)
+        tables = tuple(self.writes), tuple(self.allow_lost_edits)
+        return Request(*target, self.allow_repeats, *named, self.downstream, self.previewed_plan, *tables)
 
 
 class RevertIn(OperationIn):

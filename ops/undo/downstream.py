@@ -1,6 +1,6 @@
 """Plans a rewind query by query, upstream first, so that each reader of a restored table goes back to before its undone rows."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 
@@ -10,7 +10,9 @@ from ops.undo.scripts import Scripts
 from ops.undo.unseen_queries import require_started
 from pipelines.metastore.function_tables import targets_since
 from pipelines.plan.replay import ReplayVerdict
+from pipelines.plan.targets import is_declarable
 from pipelines.scripts.deployment.aliases import deployed_tables, other_tables
+from pipelines.scripts.deployment.definition import TablesByQuery
 from pipelines.scripts.deployment.lineage import DeployedQuery, definitions_with, restorable_outputs, stream_readers
 from pipelines.undo.calls import NewRewind, Question, Scope
 from pipelines.undo.queries import RewindableQuery, queries_of
@@ -42,12 +44,15 @@ class Member:
         return list(dict.fromkeys(each for parent in self.upstream for each in (parent, *parent.ancestors())))
 
 
-def with_readers(named: Sequence[RewindableQuery], scripts: Scripts) -> list[Member]:
-    """These queries and all that are downstream of them, upstream first. Raises `InvalidInput`."""
+def with_readers(named: Sequence[RewindableQuery], scripts: Scripts, promised: Collection[str] = ()) -> list[Member]:
+    """These queries and all that are downstream of them, upstream first. Raises `InvalidInput`.
+
+    promised: the queries whose tables the rewind itself declares.
+    """
     members = {each.full_name: Member(each) for each in named}
     pending = [each for each in members.values() if each.query.row.script is not None]
     for member in pending:
-        for reader in _readers_of(member.query, scripts):
+        for reader in _readers_of(member.query, scripts, is_promised=member.query.full_name in promised):
             if reader.name not in members:
                 members[reader.name] = Member(_query_of(member.query, scripts, reader.pipeline, reader.record.name))
                 pending.append(members[reader.name])
@@ -59,9 +64,9 @@ def with_readers(named: Sequence[RewindableQuery], scripts: Scripts) -> list[Mem
         raise InvalidInput("these queries stream from each other's tables", queries=names, hint=DROP_READERS) from None
 
 
-def _readers_of(query: RewindableQuery, scripts: Scripts) -> Iterator[DeployedQuery]:
+def _readers_of(query: RewindableQuery, scripts: Scripts, *, is_promised: bool) -> Iterator[DeployedQuery]:
     rows = definitions_with(query.registry, scripts.leader.row)
-    outputs = _outputs(query)
+    outputs = _outputs(query, is_promised=is_promised)
     # Its script need not run if no query names any other table.
     doubtful = [each for each in outputs if other_tables(deployed_tables(rows), each)]
     aliases = scripts[query.row.name].describe(query.name, Question(doubtful)).aliases if doubtful else {}
@@ -69,9 +74,11 @@ def _readers_of(query: RewindableQuery, scripts: Scripts) -> Iterator[DeployedQu
         yield from stream_readers(rows, location, aliases.get(location, ()))
 
 
-def _outputs(query: RewindableQuery) -> list[str]:
-    earlier = targets_since(current_body(query.settings, query.registry, query.row.name), query.name, 0).declared
-    return list(dict.fromkeys([*restorable_outputs(query.record), *earlier]))
+def _outputs(query: RewindableQuery, *, is_promised: bool) -> list[str]:
+    targets = targets_since(current_body(query.settings, query.registry, query.row.name), query.name, 0)
+    # A promise is accepted only if it names all that the function has written since the point.
+    seen = filter(is_declarable, targets.undeclared) if is_promised else ()
+    return list(dict.fromkeys([*restorable_outputs(query.record), *targets.declared, *seen]))
 
 
 def _query_of(writer: RewindableQuery, scripts: Scripts, pipeline: str, name: str) -> RewindableQuery:
@@ -84,7 +91,11 @@ def _query_of(writer: RewindableQuery, scripts: Scripts, pipeline: str, name: st
 
 
 def plan_members(
-    members: Sequence[Member], allowed: Mapping[str, Sequence[PointEntry]], scripts: Scripts, on_progress: Progress
+    members: Sequence[Member],
+    allowed: Mapping[str, Sequence[PointEntry]],
+    promised: TablesByQuery,
+    scripts: Scripts,
+    on_progress: Progress,
 ) -> None:
     """Give each member its plans. `allowed` has, by full name, the points that the request allows for a query that it names."""
     names = [each.query.full_name for each in members]
@@ -98,7 +109,7 @@ def plan_members(
         has_other_input = any(each.plan.sink.changes_columns for each in member.upstream if each.plan is not None)
         check = NewRewind(
             current_body(query.settings, query.registry, query.row.name),
-            scope._replace(has_other_input=has_other_input),
+            scope._replace(has_other_input=has_other_input, promised=promised.get(query.full_name, ())),
             allowed.get(query.full_name),
             list(dict.fromkeys(each for parent in member.upstream for each in parent.undone)),
             has_readers=any(member in each.upstream for each in members),

@@ -11,17 +11,23 @@ from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.pipeline_body import StageEntry, empty_body
 from pipelines.metastore.registry import PipelineDefinition, Registry, definition_of
+from pipelines.metastore.standing_warnings import OTHER_EDIT, OTHER_WRITER, StandingWarnings
+from pipelines.plan.refs import is_unknown_command
 from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.sql_replay import sql_verdict
+from pipelines.plan.targets import is_declarable
+from pipelines.scripts.deployment.declared_tables import WRITES, Targets, writes_option
 from pipelines.scripts.deployment.definition import Inspection, QueryRecord, Script
 from pipelines.scripts.deployment.lineage import (
     downstream_readers,
     other_writers,
+    records_of,
     spark_readers,
     stream_readers,
     topic_readers,
 )
+from pipelines.tables.formats import DELTA, format_named
 from pipelines.undo.differences import against_every_rewind, cut_back_tables, keeps_rows, of_joiners
 from pipelines.undo.points import KEEPS_NO_CHECKPOINT
 from pipelines.undo.readers import why_not_taken
@@ -46,12 +52,14 @@ class Outlook:
     obstacle: why every rewind of it is rejected; empty if it is not.
     needs: the options that every rewind needs, each with its reason.
     risks: what makes some rewinds need `--allow-differences`.
+    limits: what else holds for some rewinds.
     """
 
     effect: Effect | None = None
     obstacle: str = ""
     needs: Mapping[str, str] = field(default_factory=dict)
     risks: tuple[str, ...] = ()
+    limits: tuple[str, ...] = ()
 
     @property
     def cell(self) -> str:
@@ -59,35 +67,48 @@ class Outlook:
         if self.effect is None:
             return "not possible"
         flags = " and ".join(dict.fromkeys(option.split()[0] for option in self.needs))
-        return f"needs {flags}" if flags else _EFFECTS[self.effect] + ", with limits" * bool(self.risks)
+        return f"needs {flags}" if flags else _EFFECTS[self.effect] + ", with limits" * bool(self.risks or self.limits)
 
     @property
     def has_limits(self) -> bool:
         """Whether there is more to say than the `cell`. Rows that stay in a sink need no explanation."""
-        return bool(self.obstacle or self.risks or set(self.needs.values()) - {_STAY})
+        return bool(self.obstacle or self.risks or self.limits or set(self.needs.values()) - {_STAY})
 
     def describe(self) -> str:
         """The outlook on one line, with its reasons."""
         if self.effect is None:
             return f"not possible, because {self.obstacle}"
         needs = [f"needs {option}, because {reason}" for option, reason in self.needs.items()]
-        return "; ".join(
-            [*(needs or [_EFFECTS[self.effect]]), *(f"needs {DIFFERENCES} if {each}" for each in self.risks)]
-        )
+        risks = (f"needs {DIFFERENCES} if {each}" for each in self.risks)
+        return "; ".join([*(needs or [_EFFECTS[self.effect]]), *risks, *self.limits])
 
     def to_json(self) -> dict[str, Any]:
         about = {"effect": self.effect and self.effect.value, "needs": list(self.needs), "text": self.describe()}
         return {"possible": self.effect is not None, **about}
 
 
-def script_outlooks(settings: Settings, registry: Registry, pipeline: str, found: Inspection) -> dict[str, Outlook]:
-    """The outlook of each query that a deploy has `found`, whether or not that is stored."""
+def script_outlooks(
+    settings: Settings, registry: Registry, pipeline: str, found: Inspection, before: PipelineDefinition | None = None
+) -> dict[str, Outlook]:
+    """The outlook of each query that a deploy has `found`, whether or not that is stored.
+
+    before: the pipeline before that deploy, whose driver has seen what its functions and others write.
+    """
     entries: list[StageEntry] = [
         {"plan": stage.text, "batches_topic_id": "", "changelog_topic_id": ""} for stage in found.stages
     ]
     row = definition_of(pipeline, {**empty_body(), "script": found.script.to_json(), "queries": entries}, None)
     rows = [row, *(each for each in registry.pipelines() if each.name != pipeline)]
-    return {record.name: _of_script(settings, rows, found, record) for record in found.script.queries}
+    seen = {each.name: each.seen_targets for each in (records_of(before) if before else ())}
+    warnings = StandingWarnings(registry.engine).of(before) if before else []
+    outlooks = {}
+    for record in found.script.queries:
+        outlook = _of_targets(settings, rows, found, record, Targets(record.declared_tables, seen.get(record.name, ())))
+        known = (
+            each.text for each in warnings if each.query == record.name and each.kind in (OTHER_WRITER, OTHER_EDIT)
+        )
+        outlooks[record.name] = replace(outlook, limits=(*outlook.limits, *(each.removesuffix(".") for each in known)))
+    return outlooks
 
 
 def sql_outlooks(settings: Settings, registry: Registry, row: PipelineDefinition) -> dict[str, Outlook]:
@@ -95,6 +116,29 @@ def sql_outlooks(settings: Settings, registry: Registry, row: PipelineDefinition
     rows = [row, *(each for each in registry.pipelines() if each.name != row.name)]
     plans = {name: sql_plan_of(chain[-1].stage) for name, chain in deployed_chains(row).items()}
     return {name: _of_sql(settings, rows, name, plan) for name, plan in plans.items() if plan is not None}
+
+
+def _of_targets(
+    settings: Settings, rows: Sequence[PipelineDefinition], found: Inspection, record: QueryRecord, targets: Targets
+) -> Outlook:
+    """With what its function has been seen to write so far."""
+    outlook, undeclared = _of_script(settings, rows, found, record), targets.undeclared
+    if not record.declared.sink.is_batch_function or outlook.effect in (None, Effect.RESENT):
+        return outlook
+    if others := [each for each in undeclared if not is_declarable(each)]:
+        obstacle = f"its function writes to {', '.join(others)}, which {WRITES} cannot declare"
+        return Outlook(obstacle=obstacle) if record.declared_tables else outlook
+    if undeclared:
+        tables = (*record.declared_tables, *undeclared)
+        promised = _of_script(settings, rows, found, replace(record, declared_tables=tables, outputs=tables))
+        if promised.effect is None and not record.declared_tables:
+            return outlook
+        need = {writes_option(record.name, tables): f"its function writes {', '.join(undeclared)}"}
+        outlook = replace(promised, needs={**need, **promised.needs})
+    commands = [target for target, _ in targets.seen if is_unknown_command(target)]
+    if commands and outlook.effect is Effect.REMOVED:
+        return replace(outlook, needs={**outlook.needs, REPEATS: f"its function runs the {', the '.join(commands)}"})
+    return outlook
 
 
 def _of_script(
@@ -116,24 +160,40 @@ def _of_script(
     readers = [(each, location) for location in record.outputs for each in stream_readers(rows, location)]
     if obstacle := next(filter(None, starmap(why_not_taken, readers)), ""):
         return Outlook(obstacle=f"its sink has a reader: {obstacle}")
+    limits = []
     for location in record.outputs:
         if others := other_writers(rows, location, f"{rows[0].name}.{name}"):
-            return Outlook(obstacle=f"its sink is also written by {others}")
+            if stream_readers(rows, location):
+                return Outlook(obstacle=f"its sink has a reader, and is also written by {others}")
+            if not (record.declared_tables or format_named(record.used.sink.format or DELTA).has_versions):
+                return Outlook(obstacle=f"its sink is also written by {others}")
+            limits.append(f"is rejected unless both it and {others} only append to {location}")
     outlook = _outlook(settings, rows, name, "", verdict, SinkPlan(Effect.REMOVED, record.sink, ""), _STAY)
     if not readers or outlook.effect is None:
-        return outlook
+        return replace(outlook, limits=tuple(limits))
     names = ", ".join(dict.fromkeys(each.name for each, _ in readers))
-    mirrors = {f"{DIFFERENCES} {each}": _MIRRORS for each in _mirrors(rows, record)}
-    return replace(outlook, needs={DOWNSTREAM: f"its sink is the source of {names}", **mirrors, **outlook.needs})
+    needs = {DOWNSTREAM: f"its sink is the source of {names}", **dict(_downstream_needs(rows, record)), **outlook.needs}
+    return replace(outlook, needs=needs, limits=tuple(limits))
 
 
-def _mirrors(rows: Sequence[PipelineDefinition], record: QueryRecord) -> Iterator[str]:
-    """The queries downstream whose sinks get rows again, and keep the other keys. A reader of a table runs on Spark."""
-    scripts = {row.name: row.script for row in rows if row.script is not None}
+def _downstream_needs(rows: Sequence[PipelineDefinition], record: QueryRecord) -> Iterator[tuple[str, str]]:
+    """The options that the queries downstream need, with their reasons. A reader of a table runs on Spark."""
+    by_name = {row.name: row for row in rows}
     for each in downstream_readers(rows, record.outputs):
-        sink = plain_sink_plan(Script.from_json(scripts[each.pipeline]), each.record, (), is_safe=True)
-        if not each.record.declared_tables and keeps_keys(each.record, sink):
-            yield each.name
+        row, reader = by_name[each.pipeline], each.record
+        sink = plain_sink_plan(Script.from_json(row.script or {}), reader, (), is_safe=True)
+        seen = Targets(reader.declared_tables, reader.seen_targets).undeclared
+        if seen and all(map(is_declarable, seen)) and (reader.declared_tables or sink.needs_allow_repeats):
+            yield writes_option(each.name, [*reader.declared_tables, *seen]), "that function has undeclared tables"
+        elif not (reader.declared_tables or reader.verdict is None or reader.verdict.can_remove_rows):
+            if keeps_keys(reader, sink):
+                yield f"{DIFFERENCES} {each.name}", _MIRRORS
+            if sink.needs_allow_repeats:
+                yield REPEATS, f"the sink of {each.name} keeps the rows of the first pass"
+            if keeps_rows(row, reader.name, sink):
+                continue
+        if reader.verdict is not None and (reasons := against_every_rewind(reader.verdict)):
+            yield f"{DIFFERENCES} {each.name}", "; and ".join(reasons)
 
 
 def _of_sql(settings: Settings, rows: Sequence[PipelineDefinition], name: str, plan: SqlPlan) -> Outlook:

@@ -5,10 +5,19 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from ops.terminal.output import timestamp
-from ops.undo.plan_text import query_lines, reader_lines
+from ops.undo.plan_text import (
+    decision_lines,
+    difference_line,
+    note_lines,
+    promise_options,
+    query_lines,
+    reader_lines,
+    table_lines,
+)
 from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.standing_warnings import StandingWarning
 from pipelines.plan.stage import fingerprint_of
+from pipelines.scripts.deployment.declared_tables import PROMISE, WRITES, parsed_tables
 from pipelines.undo.query_plan import Difference, QueryPlan, ReaderPlan
 from statestore.errors import InvalidInput
 
@@ -27,6 +36,8 @@ class Request:
     allow_differences: accept that these queries, each as `[PIPELINE.]QUERY`, can lose rows or get others.
     downstream: take along the queries that stream from the restored tables.
     previewed_plan: the `fingerprint` of a plan that the user has confirmed. The rewind is rejected if its own differs.
+    writes: the values of `--writes`, each as `[PIPELINE.]QUERY=TABLE[,TABLE]`. They hold for this rewind only.
+    allow_lost_edits: also undo others' DELETEs and UPDATEs in the tables of these queries, each as `[PIPELINE.]QUERY`.
     """
 
     at_ms: int | None = None
@@ -37,11 +48,14 @@ class Request:
     allow_differences: tuple[str, ...] = ()
     downstream: bool = False
     previewed_plan: str = ""
+    writes: tuple[str, ...] = ()
+    allow_lost_edits: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         # JSON has lists.
-        for name in ("queries", "allow_differences"):
+        for name in ("queries", "allow_differences", "writes", "allow_lost_edits"):
             object.__setattr__(self, name, tuple(getattr(self, name)))
+        parsed_tables(WRITES, self.writes)
         if self.at_ms is not None and self.before_revision is not None:
             raise InvalidInput("a rewind takes a time or a revision, not both")
         if self.reverts and self.before_revision is None:
@@ -137,14 +151,42 @@ class RewindPlan:
         """The `--allow-differences` options that the request lacks."""
         return " ".join(dict.fromkeys(f"--allow-differences {each.query}" for each in self.unaccepted))
 
+    @property
+    def _named_queries(self) -> list[tuple[str, QueryPlan]]:
+        """The queries of all parts, each with the name that an option takes."""
+        own = [(each.query, each) for each in self.queries]
+        return [*own, *((f"{part.pipeline}.{each.query}", each) for part in self.downstream for each in part.queries)]
+
+    @property
+    def loses_edits(self) -> list[str]:
+        """The queries in whose tables it undoes the edits of others. They are named as in `repeats`."""
+        return [name for name, each in self._named_queries if each.sink.lost_edits]
+
+    @property
+    def unaccepted_edits(self) -> dict[str, tuple[str, ...]]:
+        """By `pipeline.query`, the edits of others that it would undo, and that the request does not allow."""
+        edits = {f"{part.pipeline}.{each.query}": each.sink.lost_edits for part in self.parts for each in part.queries}
+        return {name: each for name, each in edits.items() if each and name not in self.request.allow_lost_edits}
+
+    @property
+    def edit_flags(self) -> str:
+        """The `--allow-lost-edits` options that the request lacks."""
+        return " ".join(f"--allow-lost-edits {name}" for name in self.unaccepted_edits)
+
+    @property
+    def promise_flags(self) -> str:
+        """The options with which the rewind would restore the tables of functions whose rows now come twice."""
+        found = ((name, each.sink.undeclared) for name, each in self._named_queries)
+        options = (promise_options(name, each) for name, each in found if each is not None and not each.obstacle)
+        return " ".join(dict.fromkeys(option for each in options for option in each))
+
     def needs(self, command: str) -> list[str]:
         """For a dry run of this command, a sentence about each kind of option that the request lacks."""
-        flags = (
-            [f"--allow-repeats, for {', '.join(self.repeats)}"]
-            if self.repeats and not self.request.allow_repeats
-            else []
-        )
-        return [f"This {command} needs {each}." for each in (*flags, self.missing_flags) if each]
+        repeats = f"--allow-repeats, for {', '.join(self.repeats)}" if self.repeats else ""
+        if self.promise_flags:
+            repeats += f"; or {self.promise_flags}"
+        flags = ("" if self.request.allow_repeats else repeats, self.missing_flags, self.edit_flags)
+        return [f"This {command} needs {each}." for each in flags if each]
 
     @property
     def warnings(self) -> list[StandingWarning]:
@@ -192,19 +234,34 @@ class RewindPlan:
                 reason="; ".join(f"{each.query}: {each.reason}" for each in self.unaccepted),
                 hint=f"{spare}accept that with {self.missing_flags}",
             )
-        if self.repeats and not self.request.allow_repeats:
+        if edits := self.unaccepted_edits:
             raise InvalidInput(
-                "the rows written after the restore point would come twice",
-                queries=", ".join(self.repeats),
-                hint="they stay in the sink, wrong ones too, and the replay adds its own; "
-                "see the plan with --dry-run, and accept it with --allow-repeats",
+                "someone has changed rows since the point, and the rewind would undo that too",
+                edits="; ".join(text for each in edits.values() for text in each),
+                hint=f"choose a later time; or accept that with {self.edit_flags}, and run them again after the replay",
             )
+        if self.repeats and not self.request.allow_repeats:
+            raise self._repeats_error()
+
+    def _repeats_error(self) -> InvalidInput:
+        found = [(name, each.sink.undeclared) for name, each in self._named_queries if each.sink.undeclared]
+        seen = "; ".join(f"{name} to {', '.join(each.targets)}" for name, each in found if each is not None)
+        hint = "they stay in the sink, wrong ones too, and the replay adds its own; "
+        hint += "see the plan with --dry-run, and accept it with --allow-repeats"
+        if self.promise_flags:
+            hint = f"to remove them, add {self.promise_flags}. {WRITES} promises {PROMISE}. Otherwise {hint}"
+        message = "the rows written after the restore point would come twice"
+        return InvalidInput(message, queries=", ".join(self.repeats), **({"writes": seen} if seen else {}), hint=hint)
 
     def lines(self) -> list[str]:
-        """The plan in sentences."""
-        backfills = [f"  {each.backfill_command(self.pipeline)}" for each in self.warnings]
+        """The plan in sentences: the tables, what needs a decision, the queries, and notes."""
+        named, backfills = self._named_queries, [f"  {each.backfill_command(self.pipeline)}" for each in self.warnings]
+        decisions = [line for name, each in named for line in decision_lines(name, each)]
+        decisions += map(difference_line, self._differences)
         return [
             f"Rewind {self.pipeline} to {self.request.text}.",
+            *(line for _, each in named for line in table_lines(each)),
+            *(["To decide:", *decisions] if decisions else []),
             *self.notes,
             *self._query_lines(),
             *(
@@ -213,6 +270,7 @@ class RewindPlan:
                 for line in (f"Downstream, {part.pipeline} keeps its code.", *part._query_lines())
             ),
             _DIFFERENCES,
+            *note_lines(named),
             *(["Once it has caught up, run these backfills again:", *backfills] if backfills else []),
         ]
 
@@ -230,6 +288,7 @@ class RewindPlan:
             "queries": [each.to_json() for each in self.queries],
             "repeats": self.repeats,
             "differs": self.differs,
+            "loses_edits": self.loses_edits,
             "reverts_to": self.reverts_to,
             "removed": dict(self.removed),
             "notes": list(self.notes),
@@ -276,11 +335,13 @@ class RewindResult:
 
     def lines(self) -> list[str]:
         """The outcome in sentences."""
-        lines = []
+        lines: list[str] = []
         for part in self.plan.parts:
             name, pid = part.pipeline, self.downstream_pids.get(part.pipeline, self.pid)
             state = f"Next: rollforward start {name}" if pid is None else f"It is running again (driver {pid})."
-            lines += [*(f"Query {query}: {text}." for query, text in part.removed.items()), f"Rewound {name}. {state}"]
+            lines += (f"Query {query}: {text}." for query, text in part.removed.items())
+            lines += (warning.text for each in part.queries for warning in each.edit_warnings)
+            lines.append(f"Rewound {name}. {state}")
         return lines
 
     def to_json(self) -> dict[str, Any]:

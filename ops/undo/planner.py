@@ -11,6 +11,7 @@ from ops.mailbox.group import assigned_agent
 from ops.terminal.output import timestamp
 from ops.undo.downstream import Member, plan_members, with_readers
 from ops.undo.plan import Request, RewindPlan
+from ops.undo.promises import promised_tables, require_taken
 from ops.undo.scripts import Scripts
 from ops.undo.stale_keys import note_stale_keys
 from ops.undo.unseen_queries import require_started
@@ -41,9 +42,9 @@ def require_possible(row: PipelineDefinition, request: Request) -> None:
         raise InvalidInput("a rescale or an import of the pipeline is unfinished", pipeline=row.name, hint=hint)
     if request.at_ms is not None and request.at_ms > now_ms() + _SKEW_MS:
         raise InvalidInput("the time is in the future", at=request.text, hint="a time without an offset is in UTC")
-    if request.before_revision is not None and not 1 < request.before_revision <= row.revision:
+    if request.before_revision is not None and not 1 <= request.before_revision <= row.revision:
         raise InvalidInput(
-            "no replacement of the pipeline has this revision",
+            "the pipeline has no such revision",
             pipeline=row.name,
             revision=request.before_revision,
             hint=f"`rollforward status {row.name}` lists the revisions",
@@ -75,13 +76,19 @@ def plan_rewind(
     queries = queries_of(settings, registry, row)
     require_started(registry, row, request.queries)
     require_known(request, queries)
-    accepted = resolve_queries(definitions_with(registry, row), row.name, request.allow_differences)
-    request = replace(request, allow_differences=accepted)
+    rows = definitions_with(registry, row)
+    request = replace(
+        request,
+        allow_differences=resolve_queries(rows, row.name, request.allow_differences),
+        allow_lost_edits=resolve_queries(rows, row.name, request.allow_lost_edits),
+    )
+    promised = promised_tables(rows, row.name, request.writes)
     named = _named(queries, request)
     points = choose_points([each for each in named if each.has_run()], request)
-    members = with_readers(named, scripts) if request.downstream else [Member(each) for each in named]
+    members = with_readers(named, scripts, promised) if request.downstream else [Member(each) for each in named]
+    require_taken(promised, [each.query.full_name for each in members])
     allowed = {queries[name].full_name: _up_to(queries[name], newest) for name, newest in points.items()}
-    plan_members(members, allowed, scripts, on_progress)
+    plan_members(members, allowed, promised, scripts, on_progress)
     for each in members:
         note_stale_keys(each, scripts)
     own = {each.query.name: each for each in members if each.query.row.name == row.name}
@@ -104,7 +111,8 @@ def downstream_rows(
     if not request.downstream:
         return []
     row = scripts.leader.row
-    rows = _other_rows(with_readers(_named(queries_of(settings, registry, row), request), scripts), row)
+    promised = promised_tables(definitions_with(registry, row), row.name, request.writes)
+    rows = _other_rows(with_readers(_named(queries_of(settings, registry, row), request), scripts, promised), row)
     for each in rows:
         if each.rewind is not None and each.rewind.get("leader") != row.name:
             raise unfinished_error(each.name)

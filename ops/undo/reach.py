@@ -1,6 +1,7 @@
 """How far back a rewind of a pipeline would be accepted, as far as that shows without Spark and without building a store."""
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any
@@ -10,13 +11,18 @@ from ops.undo.unseen_queries import require_started
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.standing_warnings import OTHER_EDIT, OTHER_WRITER, StandingWarnings
+from pipelines.plan.targets import is_declarable
+from pipelines.scripts.deployment.declared_tables import Targets, writes_advice
 from pipelines.scripts.deployment.definition import Script
 from pipelines.scripts.deployment.lineage import definitions_with, records_of, stream_readers
+from pipelines.tables.base import is_of_function
+from pipelines.undo.points import mark_of
 from pipelines.undo.queries import RewindableQuery, queries_of
 from pipelines.undo.readers import require_no_stream, why_not_taken
 from pipelines.undo.sink_plan import Effect, plain_sink_plan
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
-from statestore.snapshots.points import PointEntry
+from statestore.snapshots.points import PointEntry, RestorePoint
 
 
 @dataclass(frozen=True)
@@ -24,13 +30,14 @@ class Reach:
     """The earliest time that a rewind accepts; None if it accepts none, or if that is not known.
 
     `reason` says why there is none, or why older restore points are rejected. With `has_tables`, the rewind also
-    depends on tables or folders, which have not been read.
+    depends on tables or folders, which have not been read. `limits` are sentences about what its drivers have seen of them.
     """
 
     earliest_ms: int | None
     reason: str = ""
     is_known: bool = True
     has_tables: bool = False
+    limits: tuple[str, ...] = ()
 
     @property
     def text(self) -> str:
@@ -44,7 +51,8 @@ class Reach:
             " Tables are not checked here for other writers, their readers or VACUUM; a dry run does that."
             * self.has_tables
         )
-        return f"A rewind reaches back to {time_after(self.earliest_ms)}.{limit}{tables}"
+        known = "".join(f" {each}" for each in self.limits)
+        return f"A rewind reaches back to {time_after(self.earliest_ms)}.{limit}{known}{tables}"
 
     def to_json(self) -> dict[str, Any]:
         return {"earliest_ms": self.earliest_ms, "reason": self.reason or None, "text": self.text}
@@ -66,7 +74,22 @@ def reach_of(settings: Settings, registry: Registry, row: PipelineDefinition) ->
     # A query that can go back to its start does not limit the others.
     limits = [(point.at_ms, reason) for point, reason in oldest if point.batch >= 0 or reason]
     earliest_ms, reason = max(limits, default=(min(point.at_ms for point, _ in oldest), ""))
-    return Reach(earliest_ms, reason, has_tables=any(each.tables or each.outputs for each in records_of(row)))
+    has_tables = any(each.tables or each.outputs for each in records_of(row))
+    return Reach(earliest_ms, reason, has_tables=has_tables, limits=tuple(_limits(registry, row)))
+
+
+def _limits(registry: Registry, row: PipelineDefinition) -> Iterator[str]:
+    for record in records_of(row):
+        if advice := writes_advice(record.name, Targets(record.declared_tables, record.seen_targets)):
+            yield advice
+    yield from (
+        each.text for each in StandingWarnings(registry.engine).of(row) if each.kind in (OTHER_WRITER, OTHER_EDIT)
+    )
+
+
+def _removes_rows(query: RewindableQuery, point: RestorePoint) -> bool:
+    """Without a promise on the rewind's line."""
+    return (mark := mark_of(point)) is not None and (not is_of_function(mark) or bool(query.record.declared_tables))
 
 
 def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
@@ -76,7 +99,7 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     @cache
     def refusal(entry: PointEntry) -> RollforwardError | None:
         point = query.read(entry)
-        if point.sink is None:
+        if not _removes_rows(query, point):
             return restore(removes_rows=False).refusal(point)
         return restore(removes_rows=True).refusal(point) or query.backfill_refusal(point)
 
@@ -84,7 +107,10 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
         raise no_point(query)
     if (error := refusal(points[-1])) is not None:
         raise error
-    if query.row.script is not None and query.read(points[-1]).sink is not None:
+    if query.row.script is not None and _removes_rows(query, query.read(points[-1])):
+        targets = Targets(query.record.declared_tables, query.record.seen_targets)
+        if others := [each for each in targets.undeclared if not is_declarable(each)]:
+            raise InvalidInput(f"its function has written to {', '.join(others)}", query=query.name)
         if (verdict := query.record.verdict) is not None and verdict.sink_obstacle:
             raise InvalidInput(verdict.sink_obstacle, query=query.name)
         rows = definitions_with(query.registry, query.row)

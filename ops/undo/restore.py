@@ -10,7 +10,7 @@ from ops.undo.plan import RewindPlan
 from ops.undo.scripts import Scripts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
-from pipelines.metastore.standing_warnings import StandingWarnings
+from pipelines.metastore.standing_warnings import OTHER_EDIT, StandingWarnings
 from pipelines.undo.calls import HoldReader, RestoreTable, StoredRewind
 from pipelines.undo.queries import RewindableQuery, queries_of
 from pipelines.undo.query_plan import QueryPlan
@@ -52,11 +52,15 @@ class Restore:
             raise type(error)(error.message, **error.fields, hint=hint) from error
 
     def warn(self, plan: RewindPlan) -> None:
-        """Store the warnings that stand until backfills have run again, and until readers have passed the undone rows."""
+        """Store the warnings that stand until backfills and edits have run again, and until readers have passed the undone rows."""
         for part in plan.parts:
             row = self.registry.pipeline(part.pipeline)
-            for warning in (*part.warnings, *filter(None, (each.warning for each in part.readers))):
-                StandingWarnings(self.registry.engine).add(row, warning)
+            warnings = StandingWarnings(self.registry.engine)
+            edits = [warning for each in part.queries for warning in each.edit_warnings]
+            for warning in (*part.warnings, *edits, *filter(None, (each.warning for each in part.readers))):
+                warnings.add(row, warning)
+            for warning in edits:
+                warnings.end(row.name, warning.query, OTHER_EDIT)
 
     def run(self, plan: RewindPlan) -> RewindPlan:
         """Returns the plan with what was removed."""

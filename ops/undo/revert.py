@@ -182,7 +182,8 @@ def _replaced_by(row: PipelineDefinition, number: int | None) -> Revision:
                 hint=f"name a revision with `revert --to`; `rollforward status {row.name}` lists them",
             )
     if number == 1:
-        raise InvalidInput("the first revision has no code before it", pipeline=row.name)
+        hint = "deploy the right code with --replace; `rewind --before-revision 1` then computes all rows again"
+        raise InvalidInput("the first revision has no code before it", pipeline=row.name, hint=hint)
     undone, target = kept_revision(row, number), kept_revision(row, number - 1)
     if undone.number != number:
         raise InvalidInput(

@@ -252,6 +252,8 @@ def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, Rewi
             downstream=begun.downstream or request.downstream,
             allow_repeats=begun.allow_repeats or request.allow_repeats,
             allow_differences=(*begun.allow_differences, *request.allow_differences),
+            writes=(*begun.writes, *request.writes),
+            allow_lost_edits=(*begun.allow_lost_edits, *request.allow_lost_edits),
             previewed_plan=request.previewed_plan or begun.previewed_plan,
         )
     require_possible(row, request)

@@ -66,7 +66,11 @@ class CallScope(Protocol):
     def call(self, frame: DataFrame, batch_id: int, identity: str) -> AbstractContextManager[None]: ...
 
     def reported_write(self) -> AbstractContextManager[None]:
-        """Encloses a `DataFrame.write`, whose target `on_write` gets."""
+        """Encloses all that is done for a `DataFrame.write`."""
+        ...
+
+    def writing(self, write: Write, ref: SinkRef, *, is_once: bool) -> AbstractContextManager[None]:
+        """Encloses the write itself. `is_once` says that it is an exactly-once append, which names its query."""
         ...
 
 
@@ -271,17 +275,22 @@ class RunningBatch:
 
     def _write_to(self, write: Write, kind: str, name: str, target: str) -> None:
         ref, table = write.ref(kind, name), open_written(write, kind)
-        guarantee = self._left_to_spark(write, kind, target)
-        if guarantee is None and table.has_own_transaction(write):
-            self.skipped |= table.append_with_own_transaction(write, self.call)
-            self.report(ref, target, OWN_TRANSACTION)
-            reach("write.done")
-            return
-        if guarantee is None:
-            once = kafka.KafkaTarget(write, self.call) if kind == "kafka" else table.append_target(write, self.call)
-            assert once is not None
-            self.once(ref, target, once)
-            return
+        guarantee, scope = self._left_to_spark(write, kind, target), self.callback.scope
+        has_transaction = guarantee is None and table.has_own_transaction(write)
+        is_once = guarantee is None and not has_transaction
+        with nullcontext() if scope is None else scope.writing(write, ref, is_once=is_once):
+            if has_transaction:
+                self.skipped |= table.append_with_own_transaction(write, self.call)
+                self.report(ref, target, OWN_TRANSACTION)
+                reach("write.done")
+            elif guarantee is None:
+                once = kafka.KafkaTarget(write, self.call) if kind == "kafka" else table.append_target(write, self.call)
+                assert once is not None
+                self.once(ref, target, once)
+            else:
+                self._write_plainly(write, ref, target, guarantee)
+
+    def _write_plainly(self, write: Write, ref: SinkRef, target: str, guarantee: Guarantee) -> None:
         if threading.get_ident() == self._thread:
             self.appends.before_write(partial(random_generators, write.frame, self.call.stamps))
         write.plain()

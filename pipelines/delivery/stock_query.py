@@ -31,6 +31,7 @@ from pipelines.spark.streams import stop_query
 from pipelines.tables.base import Table, TableSpec
 from pipelines.tables.batch import Delivery, SinkFailed
 from pipelines.tables.open import open_started_sink
+from pipelines.tables.stamping import NOTE_OPTION
 from pipelines.tables.writer import Writer
 
 _QUERY_OPTIONS = {
@@ -47,6 +48,8 @@ def stream_writer(frame: DataFrame, said: Writer) -> DataStreamWriter:
     writer = DataStreamWriter(frame).outputMode(said.output_mode)
     writer = writer.foreach(said.function) if said.format == "foreach" else writer.format(said.format)
     writer.options(**{name: value for name, value in said.options.items() if name != "checkpointlocation"})
+    if said.stamp:
+        writer.option(NOTE_OPTION, said.stamp)
     if said.query_name:
         writer.queryName(said.query_name)
     if said.partition_by:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from pipelines.metastore.pipeline_body import EarlierTables, PipelineBody, revision_of
 from pipelines.plan.refs import is_unknown_command
+from pipelines.plan.targets import undeclared_among
 
 # A function may write to a new folder in every batch.
 _SEEN_KEPT = 100
@@ -24,8 +25,8 @@ def targets_since(body: PipelineBody, query: str, revision: int) -> FunctionTarg
     """The targets of a script's query in this revision and all later ones."""
     tables = _summary(body, query)
     declared = [location for location, last in tables["declared"].items() if last >= revision]
-    seen = (target for target, last in tables["seen"].items() if last >= revision and not is_unknown_command(target))
-    return FunctionTargets(declared, [target for target in seen if target not in declared])
+    seen = [target for target, last in tables["seen"].items() if last >= revision]
+    return FunctionTargets(declared, undeclared_among(seen, declared))
 
 
 def unknown_commands_since(body: PipelineBody, query: str, revision: int) -> list[str]:

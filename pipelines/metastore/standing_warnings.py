@@ -17,7 +17,11 @@ from statestore.errors import InvalidInput
 
 OWED_BACKFILL, UNSAFE_WRITE, LOST_CHECKPOINT = "owed-backfill", "unsafe-write", "lost-checkpoint"
 # A function has broken the promise of `--writes`, or another writer has.
-UNDECLARED_WRITE, OTHER_WRITER = "undeclared-write", "other-writer"
+UNDECLARED_WRITE, OTHER_WRITER, OTHER_EDIT = "undeclared-write", "other-writer", "other-edit"
+# These limit a later rewind, and are about no wrong row.
+UNDO_LIMITS = (UNDECLARED_WRITE, OTHER_WRITER, OTHER_EDIT)
+# A rewind has undone someone's DELETE or UPDATE, which has to run again.
+LOST_EDIT = "lost-edit"
 # A query has yet to pass the versions that a rewind has undone in its source.
 UNDONE_VERSIONS = "undone-versions"
 # A driver's report has replaced an unauthenticated definition. This one is about no query, and no rows.

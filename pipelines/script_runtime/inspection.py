@@ -55,7 +55,12 @@ from pipelines.script_runtime.queries.locations import (
 )
 from pipelines.script_runtime.queries.redirects import redirect_writes, redirected
 from pipelines.scripts.compiler.catalyst import kafka_sources
-from pipelines.scripts.compiler.function_tables import require_declarable, require_same_tables, table_notices
+from pipelines.scripts.compiler.function_tables import (
+    require_declarable,
+    require_same_tables,
+    resolution_notices,
+    table_notices,
+)
 from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.scripts.compiler.key_shapes import with_key_shape
 from pipelines.scripts.compiler.lake import engine_steps
@@ -366,7 +371,10 @@ class Inspector:
             query = ScriptQuery(self._request.pipeline, script, self._settings, frame, planned)
             planned = with_backfill(query, self._secrets)
         if self._is_deploy:
-            require_declarable(frame.sparkSession, script, planned.record, [each.record for each in self._planned])
+            declaring = frame.sparkSession, script, planned.record, [each.record for each in self._planned]
+            require_declarable(*declaring)
+            if self._request.stored is None:
+                self._notices += resolution_notices(*declaring)
             self._notices += require_restartable(frame.sparkSession, planned, self._deletions)
             self._notices += overwrite_notices(frame.sparkSession, planned, self._deletions)
             planned = self._judged(script, frame, self._with_locations(frame, planned))

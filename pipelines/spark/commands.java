@@ -18,12 +18,16 @@ import org.apache.spark.sql.execution.ui.SparkListenerSQLExecutionStart;
 // Posted twice, so that the listener sees its start and its end in order with Spark's events.
 public class Window implements SparkListenerEvent {
     public final String tag;
+    public final String setting;
+    public final String prefix;
     // The fields of `Commands`, in their order.
-    public final List[] commands = {new ArrayList(), new ArrayList(), new ArrayList()};
+    public final List[] commands = {new ArrayList(), new ArrayList(), new ArrayList(), new ArrayList()};
     public final CountDownLatch closed = new CountDownLatch(1);
 
-    public Window(String tag) {
+    public Window(String tag, String setting, String prefix) {
         this.tag = tag;
+        this.setting = setting;
+        this.prefix = prefix;
     }
 
     public List commands(int field) {
@@ -40,7 +44,8 @@ public class CommandListener extends SparkListener {
     private final String ignoredTag;
     private final String scriptTag;
     private final List windows = new ArrayList();
-    // For each running execution, the lists that are to get its command.
+    // For each running execution, its first event, and the windows that are to get its command with the field for it.
+    private final Map starts = new HashMap();
     private final Map running = new HashMap();
 
     public CommandListener(SparkContext context, String ignoredTag, String scriptTag) {
@@ -50,8 +55,8 @@ public class CommandListener extends SparkListener {
         context.listenerBus().addToQueue(this, "rollforwardCommands");
     }
 
-    public Window open(String tag) {
-        Window window = new Window(tag);
+    public Window open(String tag, String setting, String prefix) {
+        Window window = new Window(tag, setting, prefix);
         context.listenerBus().post(window);
         return window;
     }
@@ -86,21 +91,39 @@ public class CommandListener extends SparkListener {
 
     private void started(SparkListenerSQLExecutionStart start) {
         if (start.jobTags().contains(ignoredTag)) return;
-        List tagged = new ArrayList();
-        List others = new ArrayList();
+        Map tagged = new HashMap();
+        Map others = new HashMap();
         for (Iterator each = windows.iterator(); each.hasNext();) {
             Window window = (Window) each.next();
-            if (start.jobTags().contains(window.tag)) tagged.add(window.commands(0));
-            else if (start.jobTags().contains(scriptTag)) others.add(window.commands(1));
-            else if (start.jobGroupId().isEmpty()) others.add(window.commands(2));
+            if (start.jobTags().contains(window.tag)) tagged.put(window, Integer.valueOf(0));
+            else if (start.jobTags().contains(scriptTag)) others.put(window, Integer.valueOf(1));
+            else if (start.jobGroupId().isEmpty()) others.put(window, Integer.valueOf(2));
         }
-        List lists = tagged.isEmpty() ? others : tagged;
-        if (!lists.isEmpty()) running.put(Long.valueOf(start.executionId()), lists);
+        Map fields = tagged.isEmpty() ? others : tagged;
+        if (fields.isEmpty()) return;
+        running.put(Long.valueOf(start.executionId()), fields);
+        starts.put(Long.valueOf(start.executionId()), start);
     }
 
     private void ended(SparkListenerSQLExecutionEnd end) {
-        List lists = (List) running.remove(Long.valueOf(end.executionId()));
-        if (lists != null && end.qe() != null) add(end.qe().logical(), lists);
+        Map fields = (Map) running.remove(Long.valueOf(end.executionId()));
+        Object start = starts.remove(Long.valueOf(end.executionId()));
+        if (fields == null || end.qe() == null) return;
+        List lists = new ArrayList();
+        for (Iterator each = fields.keySet().iterator(); each.hasNext();) {
+            Window window = (Window) each.next();
+            lists.add(window.commands(((Integer) fields.get(window)).intValue()));
+            if (!hasSetting(window, (SparkListenerSQLExecutionStart) start, end)) lists.add(window.commands(3));
+        }
+        add(end.qe().logical(), lists);
+    }
+
+    private boolean hasSetting(Window window, SparkListenerSQLExecutionStart start, SparkListenerSQLExecutionEnd end) {
+        scala.Option found = start.modifiedConfigs().get(window.setting);
+        String value = found.isEmpty() ? "" : (String) found.get();
+        // Spark hides a value with a word such as "token". The session's may have changed since the start.
+        if (value.endsWith("(redacted)")) value = end.qe().sparkSession().conf().get(window.setting, "");
+        return value.startsWith(window.prefix);
     }
 
     // FROM with several INSERTs is a union of commands.

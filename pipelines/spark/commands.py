@@ -31,20 +31,25 @@ class Commands(NamedTuple):
     own: those of its thread.
     of_script: those of a thread that has called `tag_script_thread`.
     unattributed: those that any other thread may have run for the block.
+    without_setting: those among them whose session has lacked the window's setting.
     """
 
     own: list[Any]
     of_script: list[Any]
     unattributed: list[Any]
+    without_setting: list[Any]
 
 
 class CommandWindow:
-    """Collects commands from now on. The same thread must call `close`."""
+    """Collects commands from now on. The same thread must call `close`.
 
-    def __init__(self, session: SparkSession) -> None:
+    setting, prefix: the name of a setting that their sessions should have, and how its value begins.
+    """
+
+    def __init__(self, session: SparkSession, setting: str = "", prefix: str = "") -> None:
         self._session, self._tag = session, f"rollforward-call-{uuid.uuid4().hex}"
         self._listener = _listener(session.sparkContext)
-        self._window = self._listener.open(self._tag)
+        self._window = self._listener.open(self._tag, setting, prefix)
         session.sparkContext.addJobTag(self._tag)
 
     def close(self) -> Commands | None:

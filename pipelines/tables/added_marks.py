@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from pipelines.tables.base import TABLES, SinkMark, is_of_function
+from pipelines.tables.base import IS_FOLLOWED, TABLES, SinkMark, is_of_function
 from statestore.snapshots.points import PointStore
 
 
@@ -14,5 +14,8 @@ def add_table_marks(store: PointStore, batch: int, sink: SinkMark | None) -> Non
     if point.sink is not None and not is_of_function(point.sink):
         return
     known = [] if point.sink is None else point.sink[TABLES]
-    if added := [each for each in sink[TABLES] if all(each["location"] != old["location"] for old in known)]:
-        store.put(replace(point, sink={**sink, TABLES: [*known, *added]}))
+    added = [each for each in sink[TABLES] if all(each["location"] != old["location"] for old in known)]
+    was_followed = point.sink is not None and point.sink.get(IS_FOLLOWED, False)
+    if added or (sink.get(IS_FOLLOWED) and not was_followed):
+        # A backfill since the point's own time is still undone.
+        store.put(replace(point, sink={**sink, "at_ms": point.at_ms, TABLES: [*known, *added]}))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NotRequired, Protocol, TypedDict, TypeIs, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NotRequired, Protocol, TypedDict, TypeIs, cast
 
 from pipelines.config.masking import without_secrets
 from pipelines.tables.writer import Writer
@@ -25,14 +25,18 @@ if TYPE_CHECKING:
 
 OTHER_IDENTITIES: Final = "other_identities"
 OWN_STAMPS: Final = "own_stamps"
+IS_FOLLOWED: Final = "is_followed"
+SIBLINGS: Final = "siblings"
+LOST_EDITS: Final = "lost_edits"
 TABLES: Final = "tables"
-LATER_POINT = "choose a later time, or correct the rows with `rollforward backfill`"
+LATER_POINT = "choose a later time"
+NOT_APPENDED = "another writer has appended rows since then, and the query has done more than append"
 # Commits the files of a batch, which are given by their names in the sink's folder.
 CommitFiles = Callable[[Mapping[str, "DataFile"]], None]
 
 
 class MarkFields(TypedDict, total=False):
-    """A format's own fields of a mark. Delta has the first three, and Spark's file sink the others."""
+    """A format's own fields of a mark. Delta has the first three, a function's folder the last, and Spark's file sink the others."""
 
     table: str
     version: int
@@ -42,20 +46,31 @@ class MarkFields(TypedDict, total=False):
     last: int
     change: int
     batch: int | None
+    owner: str
 
 
 class MarkOwner(TypedDict, total=False):
-    """What a mark says about its query. A point stores only the `identity`, under which the query writes.
+    """What a mark says about its query. A point stores only the first three fields.
 
+    identity: the id under which the query writes.
+    is_followed: each later write of the query can be told from those of others, or is recorded as one that cannot.
+        False if a function's tables could not be marked, and missing before 0.9.0.
+    at_ms: for a function, when the marks were taken. No call was running then.
     other_identities: the ids of its other checkpoints on Spark. They are added when the point is read.
     own_stamps: for a function's table, the `stamps` of its `Owner`. They are added for a check or a restore.
     replayed: what a check has added of the replay's columns; see `replayed.py`.
+    siblings: the queries of its pipeline in the code that will replay. They are added for a check.
+    lost_edits: the versions of others' edits that a plan undoes too.
     """
 
     identity: str
+    is_followed: bool
+    at_ms: int
     other_identities: Sequence[str]
     own_stamps: Sequence[str]
     replayed: Mapping[str, Any]
+    siblings: Sequence[str]
+    lost_edits: Sequence[int]
 
 
 class Mark(MarkFields, MarkOwner):
@@ -67,7 +82,7 @@ class Mark(MarkFields, MarkOwner):
 
 
 class FunctionMark(MarkOwner):
-    """What the declared tables of a function held. Their marks lack the fields of the owner."""
+    """What the Delta tables of a function held. Their marks lack the fields of the owner."""
 
     tables: Sequence[Mark]
 
@@ -110,18 +125,31 @@ class ArrowCommits(Protocol):
         ...
 
 
+class LostEdit(NamedTuple):
+    """Someone's DELETE or UPDATE of a table, which a restore undoes too."""
+
+    version: int
+    operation: str
+
+    def __str__(self) -> str:
+        return f"{self.operation} in version {self.version}"
+
+
 @dataclass(frozen=True)
 class Checked:
     """What a restore would do. `text` says it in words.
 
     redefines: the table gets another definition. With `changes_columns`, it gets other columns or types.
     differences: why the replay may leave it with other rows than the first pass.
+    is_shared: the rows that others have appended since the mark stay.
     """
 
     text: str
     redefines: bool = False
     changes_columns: bool = False
     differences: tuple[str, ...] = ()
+    is_shared: bool = False
+    lost_edits: tuple[LostEdit, ...] = ()
 
 
 class Restorable(Protocol):

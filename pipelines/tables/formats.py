@@ -12,7 +12,7 @@ APPENDING = ("jdbc", "delta", "iceberg", "table", "files", "kafka", "sqlalchemy"
 # The options with which a stream from a Delta table goes on after rows were rewritten. The first that is set applies.
 CHANGE_FEED, SKIP_CHANGES, IGNORE_CHANGES = CHANGE_OPTIONS = ("readChangeFeed", "skipChangeCommits", "ignoreChanges")
 DELTA = "delta"
-# The only format of the tables that `--writes` can declare.
+# The only format of the tables that `--writes` can declare, besides folders of files.
 DECLARED_FORMAT = DELTA
 
 

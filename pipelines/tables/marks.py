@@ -7,7 +7,7 @@ from pyspark.sql import SparkSession
 from pipelines.config.masking import without_secrets
 from pipelines.spark.hadoop import Folder
 from pipelines.spark.scala import active
-from pipelines.tables.base import Mark, Table
+from pipelines.tables.base import IS_FOLLOWED, Mark, Table
 from pipelines.tables.catalog import written_location
 from pipelines.tables.formats import CommitLog, format_named
 from pipelines.tables.open import open_sink
@@ -44,4 +44,6 @@ def mark_sink(
         sink = table.restorable()
         fields = sink.mark(identity, batch)
         sink.collect(retention_s)
-    return cast("Mark", {"log": log.value, "url": without_secrets(url), "identity": identity, **fields})
+    return cast(
+        "Mark", {"log": log.value, "url": without_secrets(url), "identity": identity, IS_FOLLOWED: True, **fields}
+    )

@@ -8,7 +8,8 @@ from pipelines.tables.base import Mark, Table, TableSpec
 from pipelines.tables.catalog import table_format
 from pipelines.tables.delta import append as delta_appends
 from pipelines.tables.delta.table import DeltaTable
-from pipelines.tables.files.table import FileTable
+from pipelines.tables.files.appended import APPENDS
+from pipelines.tables.files.table import AppendedFolder, FileTable
 from pipelines.tables.formats import CommitLog, format_named
 from pipelines.tables.iceberg.table import IcebergTable
 from pipelines.tables.jdbc.connection import Connection
@@ -39,6 +40,8 @@ def open_folder(session: SparkSession, path: str) -> Table:
 
 def open_marked(session: SparkSession, mark: Mark) -> Table:
     """The sink at the URL of a restore point's mark."""
+    if mark["log"] == APPENDS:
+        return AppendedFolder(session, TableSpec("parquet", {"path": mark["url"], "owner": mark["owner"]}))
     if mark["log"] == CommitLog.FILES:
         return open_folder(session, mark["url"])
     return open_table(session, TableSpec(mark["log"], {"path": mark["url"]}))

@@ -9,8 +9,11 @@ _IDENTITIES = uuid.UUID("5f0c1d6e-8a3b-4c57-9e21-7b64d0a9c3f8")
 # How the `userMetadata` of our own commits begins. "pipeline/query" follows.
 BACKFILL_NOTE = "Rollforward backfill of "
 REWIND_NOTE = "Rollforward rewind of "
-# The same for the commits of a function with declared tables. Only the session of its batch tells which query that is.
-PIPELINE_STAMP, QUERY_STAMP = "Rollforward pipeline ", "Rollforward query "
+# The same for the commits of sinks and functions. Only the session of its batch tells which query a function is.
+STAMP_PREFIX = "Rollforward "
+PIPELINE_STAMP, QUERY_STAMP = f"{STAMP_PREFIX}pipeline ", f"{STAMP_PREFIX}query "
+# Ends the stamp of an append whose rows depend on the table. Delta cannot see that in an exactly-once append.
+AFTER_READING = ", after reading the table"
 
 
 def identity_of(*parts: str) -> str:
@@ -33,6 +36,21 @@ def is_stamp(note: str) -> bool:
     return note.startswith((PIPELINE_STAMP, QUERY_STAMP))
 
 
+def with_revision(stamp: str, revision: int) -> str:
+    """One of `stamps_of`, as that revision writes it."""
+    return f"{stamp}, revision {revision}"
+
+
+def with_batch(stamp: str, batch: int) -> str:
+    """A stamp `with_revision`, as that batch writes it."""
+    return f"{stamp}, batch {batch}"
+
+
+def stamp_in(note: str) -> str:
+    """The one of `stamps_of` with which a commit's note begins; empty if it is no stamp."""
+    return note.partition(", ")[0] if is_stamp(note) else ""
+
+
 def is_function_application(application: str) -> bool:
     """Whether it is a `function_application`."""
     return application.startswith("rollforward-")
@@ -44,13 +62,15 @@ class Owner:
 
     identities: the ids under which sinks know its batches, the current one first. A script's own `txnAppId` is one too.
     earlier_names: those of the removed queries that it continues.
-    stamps: the stamps that count as its own. Only the declared tables of its function have any.
+    stamps: the stamps that count as its own. Only the tables of its function have any.
+    is_declared: `--writes` names the table, so a commit without its function's stamp is someone else's.
     """
 
     name: str
     identities: Sequence[str] = ()
     earlier_names: Sequence[str] = ()
     stamps: Sequence[str] = ()
+    is_declared: bool = False
 
     @property
     def backfill_note(self) -> str:
@@ -68,7 +88,7 @@ class Owner:
         """
         names = (self.name, *self.earlier_names)
         is_signed = any(note == BACKFILL_NOTE + name or note.startswith(f"{REWIND_NOTE}{name} (") for name in names)
-        if is_signed or note in self.stamps:
+        if is_signed or stamp_in(note) in self.stamps:
             return True
         return any(each in self.identities or each.startswith(self._appends) for each in applications)
 

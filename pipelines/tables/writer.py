@@ -14,6 +14,7 @@ class Writer:
     table: the argument of `toTable`.
     replaced_checkpoint: in a clone, the script's `checkpointLocation`, which is not opened.
     checkpoint_folder: appended to the script's location, if that may hold a checkpoint from before a fresh start.
+    stamp: the note for the commits of a Delta sink, which a driver adds; see `stamping.py`.
     """
 
     format: str
@@ -27,6 +28,7 @@ class Writer:
     table: str | None = None
     replaced_checkpoint: str = ""
     checkpoint_folder: str = ""
+    stamp: str = field(default="", compare=False)
 
     @property
     def is_continuous(self) -> bool:

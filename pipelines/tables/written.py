@@ -21,7 +21,8 @@ log = structlog.get_logger()
 
 def function_tables(session: SparkSession, declared: Iterable[str], seen: Mapping[str, SinkRef]) -> dict[str, Table]:
     """A function's tables that have a log, by name: the `declared` ones, and the targets of the writes `seen`."""
-    refs = {**seen, **{given: DeclaredTable(session, given).ref for given in declared}}
+    tables = (DeclaredTable(session, given) for given in declared)
+    refs = {**seen, **{each.given: each.ref for each in tables if each.has_delta}}
     return {name: open_table(session, _spec(ref)) for name, ref in refs.items() if format_named(ref.format).is_table}
 
 

@@ -68,11 +68,13 @@ class Scope(NamedTuple):
     """The `queries` that a rewind takes, and those that it takes as `readers`, each as `pipeline.query`.
 
     has_other_input: it changes the columns of a table from which the checked query streams.
+    promised: the paths and names that the rewind's own `--writes` gives for the checked query.
     """
 
     queries: Collection[str] = ()
     readers: Collection[str] = ()
     has_other_input: bool = False
+    promised: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

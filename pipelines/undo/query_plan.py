@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from pipelines.metastore.standing_warnings import OWED_BACKFILL, UNDONE_VERSIONS, StandingWarning
+from pipelines.metastore.standing_warnings import LOST_EDIT, OWED_BACKFILL, UNDONE_VERSIONS, StandingWarning
 from pipelines.undo.sink_plan import SinkPlan
 from statestore.snapshots.points import RestorePoint
 
@@ -55,11 +55,18 @@ class QueryPlan:
         return self.point.query
 
     @property
+    def edit_warnings(self) -> list[StandingWarning]:
+        """Those that stand until someone has run the undone edits again."""
+        again = "Run that again once the query has caught up."
+        texts = (f"A rewind of {self.query} has undone {each}. {again}" for each in self.sink.lost_edits)
+        return [StandingWarning(self.query, LOST_EDIT, text) for text in texts]
+
+    @property
     def effects(self) -> list[object]:
         """What becomes of its sinks, and who can lose rows, without the points and counts that move while it runs."""
         sinks = [(each.sink, each.effect.value) for each in (self.sink, *self.sink.copies)]
         tables = sorted((each.location, each.mark is not None) for each in self.sink.tables)
-        return [sinks, tables, sorted(self.differences)]
+        return [sinks, tables, sorted(self.differences), *self.sink.lost_edits]
 
     def to_json(self) -> dict[str, Any]:
         return {

@@ -1,6 +1,6 @@
 """Takes along a query that streams from a restored table: finds its point before the undone rows, and holds its checkpoint."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from pipelines.checkpoint.held import HeldCheckpoint
@@ -34,13 +34,14 @@ def point_before(
     allowed: Sequence[PointEntry] | None,
     sources: Sequence[Undone],
     verdict: ReplayVerdict | None,
+    is_usable: Callable[[RestorePoint], bool],
 ) -> RestorePoint | None:
-    """The newest point before the undone rows of its `sources`; None if it is not named, and has read none of them."""
+    """The newest usable point before the undone rows of its `sources`; None if it is not named, and has read none of them."""
     verdict = known_verdict(query.full_name, verdict)
     _require_passable(query, sources, verdict)
     if allowed is None and not _may_have_read(query, found, sources):
         return None
-    for point in map(query.read, reversed(query.points if allowed is None else allowed)):
+    for point in filter(is_usable, map(query.read, reversed(query.points if allowed is None else allowed))):
         position = position_of(point)
         if point.batch < 0:
             lines = [_started_over(query, found, line, sources, verdict) for line in position.offsets]

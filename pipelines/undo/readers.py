@@ -20,6 +20,7 @@ from pipelines.undo.sink_plan import Effect, SinkPlan
 from statestore.errors import InvalidInput
 
 DROP_READERS = "drop these queries, rewind, and deploy them with new checkpoints and empty sinks"
+SHARED_WITH_READERS = "another writer has appended rows since then, and a deployed query streams from the table"
 
 
 class Undone(NamedTuple):

@@ -21,7 +21,16 @@ from pipelines.undo.backfills import owed_backfills
 from pipelines.undo.calls import Description, Findings, NewRewind, Question, Scope
 from pipelines.undo.differences import cut_back_tables, keeps_rows, listings_of, of_joiners
 from pipelines.undo.found import FoundQuery
-from pipelines.undo.function_tables import check_tables, declared_since, with_unknown_commands
+from pipelines.undo.function_tables import (
+    check_tables,
+    declared_since,
+    is_declared,
+    lacks_marks,
+    require_followed,
+    with_promised,
+    with_undeclared,
+    with_unknown_commands,
+)
 from pipelines.undo.points import mark_of
 from pipelines.undo.queries import RewindableQuery
 from pipelines.undo.query_plan import Difference, OwedBackfill, QueryPlan
@@ -58,7 +67,10 @@ class UndoSession:
     def check(self, query: str, check: calls.Check) -> Findings:
         """See `Session`."""
         deployed = RewindableQuery.of(self._settings, self._registry, self.row, query)
-        planner = _Planner(deployed, cache(self._found))
+        promised = check.scope.promised if isinstance(check, NewRewind) else ()
+        planner = _Planner(
+            deployed, cache(lambda name: with_promised(self._found(name), promised if name == query else ()))
+        )
         with self._commits.used():
             match check:
                 case NewRewind():
@@ -108,10 +120,14 @@ class _Planner:
         query, is_reader = self._query, self._query.full_name in check.scope.readers
         sources = [each for each in check.undone if each.is_among(query.record.tables)]
         verdict = self._verdict() if is_reader or check.has_readers else None
+        is_usable = partial(self._is_usable, check.body)
         if sources:
-            point = reader_checks.point_before(query, self._found, check.allowed, sources, verdict)
+            point = reader_checks.point_before(query, self._found, check.allowed, sources, verdict, is_usable)
+        elif check.allowed:
+            usable = filter(is_usable, map(query.read, reversed(check.allowed)))
+            point = next(usable, None) or query.read(check.allowed[-1])
         else:
-            point = query.read(check.allowed[-1]) if check.allowed else None
+            point = None
         plan, undone = None, []
         if point is not None:
             # Only now, or a point could be newer than its table.
@@ -124,6 +140,9 @@ class _Planner:
         reader = reader_checks.reader_plan(query, sources) if is_reader else None
         failure = self._found.failure if streams_from_tables(self._row) else None
         return Findings(plan, reader, list(filter(None, undone)), verdict, failure)
+
+    def _is_usable(self, body: PipelineBody, point: RestorePoint) -> bool:
+        return not (lacks_marks(point) and is_declared(body, self._found.record))
 
     def keeping_rows(self, body: PipelineBody, point: RestorePoint) -> QueryPlan:
         """What going back to a point without a mark would repeat or lose, if no sink is restored."""
@@ -163,8 +182,12 @@ class _Planner:
             taken=() if scope is None else scope.readers,
         )
         sinks.require_complete_sink(found, point.at_ms)
-        if scope is not None and (declared := declared_since(body, query.record, point)):
+        if scope is not None and scope.promised:
+            require_followed(point)
+        if scope is not None and (declared := declared_since(body, found.record, point)):
             plan = with_unknown_commands(check_tables(found, registry, point, declared, scope, plan), body, point)
+        elif scope is not None and plan.needs_allow_repeats and found.record.declared.sink.is_batch_function:
+            plan = with_undeclared(plan, found, registry, body, point, scope)
         return with_spark_readers(registry, self._row, plan, topic) if topic else plan
 
     def _with_differences(self, plan: QueryPlan) -> QueryPlan:

@@ -38,6 +38,19 @@ class TablePlan:
 
 
 @dataclass(frozen=True)
+class Undeclared:
+    """What a function without `--writes` was seen to write since the point.
+
+    obstacle: why declaring that would not let the rewind restore it; empty if it would.
+    flags: the other options that the rewind would then need.
+    """
+
+    targets: Sequence[str] = field(hash=False)
+    obstacle: str = ""
+    flags: Sequence[str] = field(default=(), hash=False)
+
+
+@dataclass(frozen=True)
 class SinkPlan:
     """A sink's part of a rewind's plan. `text` says the `effect` in words. Nothing here holds a secret.
 
@@ -45,7 +58,8 @@ class SinkPlan:
     tables: those of its function, if any are declared.
     differences: why the replay may leave it with other rows than the first pass. The query's plan stores them.
     has_unknown_writes: its function has run a command that may have written elsewhere.
-    mark: replaces that of the point, if the restore changes the sink's definition.
+    mark: replaces that of the point, if the restore changes the sink's definition or undoes edits.
+    lost_edits: for each table, in words, the DELETEs and UPDATEs of others that the restore undoes too.
     changes_columns: the sink, or one of the `tables`, gets other columns or types. It is not stored.
     """
 
@@ -59,6 +73,8 @@ class SinkPlan:
     has_unknown_writes: bool = False
     mark: Mark | None = field(default=None, hash=False)
     changes_columns: bool = field(default=False, compare=False)
+    lost_edits: tuple[str, ...] = ()
+    undeclared: Undeclared | None = field(default=None, compare=False)
 
     @property
     def removes_rows(self) -> bool:
@@ -78,6 +94,8 @@ class SinkPlan:
             "tables": list(map(asdict, self.tables)),
             "has_unknown_writes": self.has_unknown_writes,
             "mark": self.mark,
+            "lost_edits": list(self.lost_edits),
+            "undeclared": self.undeclared and asdict(self.undeclared),
         }
         return own | {name: each for name, each in parts.items() if each}
 
@@ -87,7 +105,11 @@ class SinkPlan:
         tables = tuple(TablePlan(**each) for each in fields.get("tables", ()))
         own = Effect(fields["effect"]), fields["sink"], fields["text"], tuple(fields["warnings"])
         return cls(
-            *own, copies, tables, has_unknown_writes=fields.get("has_unknown_writes", False), mark=fields.get("mark")
+            *(*own, copies, tables),
+            has_unknown_writes=fields.get("has_unknown_writes", False),
+            mark=fields.get("mark"),
+            lost_edits=tuple(fields.get("lost_edits", ())),
+            undeclared=Undeclared(**fields["undeclared"]) if "undeclared" in fields else None,
         )
 
 

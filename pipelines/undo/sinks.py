@@ -16,8 +16,8 @@ from pipelines.scripts.compiler.catalyst import jvm
 from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.deployment.declared_tables import tables_of
 from pipelines.scripts.deployment.definition import Script
-from pipelines.scripts.deployment.lineage import definitions_with, stream_readers
-from pipelines.tables.base import Checked, Mark, Restorable, Table
+from pipelines.scripts.deployment.lineage import definitions_with, started_queries, stream_readers
+from pipelines.tables.base import LATER_POINT, LOST_EDITS, SIBLINGS, Checked, Mark, Restorable, Table, not_restorable
 from pipelines.tables.formats import format_named
 from pipelines.tables.marks import marked_location, restorable_sink
 from pipelines.tables.open import open_marked, open_sink
@@ -27,7 +27,7 @@ from pipelines.tables.summary import SINK
 from pipelines.tables.written import function_tables, summaries_of
 from pipelines.undo.aliases import aliases_of
 from pipelines.undo.found import FoundQuery, require_writable_folders
-from pipelines.undo.readers import Undone, require_no_stream
+from pipelines.undo.readers import DROP_READERS, SHARED_WITH_READERS, Undone, require_no_stream
 from pipelines.undo.sink_plan import Effect, SinkPlan, is_declared_idempotent, plain_sink_plan
 from statestore.errors import InvalidInput
 from statestore.snapshots.points import RestorePoint
@@ -99,15 +99,26 @@ def check_sink(
     if (sink := check_marked(found, mark)) is None:
         changed = f"the sink has changed: at the point the query appended to {mark['url']}, which is left as it is"
         return replace(unrestored, warnings=(changed, *unrestored.warnings))
-    require_unread(found, registry, sink.location, mark, taken)
+    require_unread(found, registry, sink.location, mark, taken, sink.checked)
     return SinkPlan(
         Effect.REMOVED,
         unrestored.sink,
         sink.checked.text,
         (OUTSIDE_STREAMS, *sink.warnings),
-        mark=sink.mark if sink.checked.redefines else None,
+        mark=with_lost_edits(sink.mark, sink.checked) if sink.checked.redefines or sink.checked.lost_edits else None,
         changes_columns=sink.checked.changes_columns,
+        lost_edits=lost_edits_of(sink.location, sink.checked),
     )
+
+
+def with_lost_edits(mark: Mark, checked: Checked) -> Mark:
+    """The mark for a plan, whose restore then undoes those edits and no later one."""
+    return {**mark, LOST_EDITS: [each.version for each in checked.lost_edits]} if checked.lost_edits else mark
+
+
+def lost_edits_of(location: str, checked: Checked) -> tuple[str, ...]:
+    """One table's part of a plan's `lost_edits`."""
+    return (f"{', '.join(map(str, checked.lost_edits))} of {location}",) if checked.lost_edits else ()
 
 
 def check_marked(found: FoundQuery, mark: Mark) -> CheckedSink | None:
@@ -136,7 +147,7 @@ def check_table(found: FoundQuery, mark: Mark) -> tuple[Checked, list[str]]:
 
 
 def _checked(found: FoundQuery, sink: Restorable, mark: Mark) -> Checked:
-    checked = sink.check(mark, _owner(found), found.checkpoint)
+    checked = sink.check({**mark, SIBLINGS: started_queries(found.row)}, owner_name(found), found.checkpoint)
     require_writable_folders(found, (each for each in sink.written_folders() if each.exists("")))
     return checked
 
@@ -160,10 +171,23 @@ def require_complete_sink(found: FoundQuery, since_ms: int) -> None:
         )
 
 
-def require_unread(found: FoundQuery, registry: Registry, location: str, mark: Mark, taken: Collection[str]) -> None:
-    """Raise `InvalidInput` if a query that is not `taken` streams from a sink from which rows have to be removed."""
-    # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
+def require_unread(
+    found: FoundQuery,
+    registry: Registry,
+    location: str,
+    mark: Mark,
+    taken: Collection[str],
+    checked: Checked | None = None,
+) -> None:
+    """Raise `InvalidInput` if a query that is not `taken` streams from a sink from which rows have to be removed.
+
+    checked: the finding for a new rewind, which can take no reader along if other writers' rows stay.
+    """
     rows, aliases = definitions_with(registry, found.row), aliases_of(found, registry, location)
+    if checked is not None and checked.is_shared and (readers := stream_readers(rows, location, aliases)):
+        hint = f"{LATER_POINT}, or {DROP_READERS}"
+        raise not_restorable(location, SHARED_WITH_READERS, hint, readers=", ".join(each.name for each in readers))
+    # If no rows follow the point, as after a lost checkpoint, a reader notices nothing.
     has_readers = any(each.name not in taken for each in stream_readers(rows, location, aliases))
     if has_readers and has_changed_since(found, mark):
         require_no_stream(registry, found.row, found.record.name, location, taken, aliases)
@@ -188,7 +212,7 @@ def undone_by(found: FoundQuery, registry: Registry, location: str, mark: Mark) 
 def restore_marked(found: FoundQuery, mark: Mark, rewind_id: str) -> str:
     """Restore the marked sink, and say how to read the removed rows."""
     with jvm.active(found.session):
-        restored = _marked_sink(found, mark).restore(mark, _owner(found), found.checkpoint, rewind_id)
+        restored = _marked_sink(found, mark).restore(mark, owner_name(found), found.checkpoint, rewind_id)
         _store_summaries(found, mark)
         return restored
 
@@ -236,5 +260,6 @@ def _location(found: FoundQuery, url: str) -> str:
     return location_of(found.session, "parquet", url, None)
 
 
-def _owner(found: FoundQuery) -> str:
+def owner_name(found: FoundQuery) -> str:
+    """The query as the writer of a table."""
     return f"{found.row.name}/{found.record.name}"

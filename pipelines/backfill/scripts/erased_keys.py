@@ -25,7 +25,7 @@ class ErasedKeys:
 
     def __init__(self, query: ScriptQuery, found: Analysis, locations: Sequence[str], session: SparkSession) -> None:
         self._query, self._session = query, session
-        self._owner = Owner(f"{query.pipeline}/{query.name}")
+        self._owner = Owner(f"{query.pipeline}/{query.name}", is_declared=bool(query.planned.record.declared_tables))
         self._key = list(found.key or found.groups or ())
         self._locations = locations
 

@@ -285,8 +285,9 @@ class _Backfill:
         if destination is not None:
             return table.as_destination(Owner(self._owner), dry_run=self._request.dry_run)
         compiled, snapshots = self._query.planned.compiled, settings.snapshot_config()
+        is_declared = bool(self._query.planned.record.declared_tables)
         return table.replaceable(
-            Owner(self._owner, around.identities, around.earlier_owners),
+            Owner(self._owner, around.identities, around.earlier_owners, is_declared=is_declared),
             keeps_ids=compiled is None or keeps_checkpoint(compiled),
             retention_s=snapshots.retention_s if snapshots else 0,
             appenders=around.appenders,

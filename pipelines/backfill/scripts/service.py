@@ -213,9 +213,9 @@ class ScriptBackfills:
             partial(rows.forget_unfinished, query.pipeline, query.name),
             pipelines=self._registry.pipelines,
         )
-        if planned.record.declared_tables:
-            owner, outer = f"{query.pipeline}/{query.name}", self._sessions[query.name]
-            around = replace(around, stamping=lambda batch: stamping(owner, batch=batch, script=outer))
+        if planned.record.declared.sink.is_batch_function:
+            owner, outer, revision = f"{query.pipeline}/{query.name}", self._sessions[query.name], self._row.revision
+            around = replace(around, stamping=lambda batch: stamping(owner, revision, None, batch=batch, script=outer))
         if (seen := self._calls.get(query.name)) is not None:
             planned = replace(planned, record=replace(planned.record, calls=seen.calls.to_json()))
             on_unsafe = partial(self._note_unsafe, query.name, request, around.unfinished_ms)

@@ -41,8 +41,8 @@ def query_sink(
 def delivered_mark(
     session: SparkSession, writer: Writer, last: DeployedStage, settings: Settings, tables: FunctionTables | None = None
 ) -> SinkMark | None:
-    """The mark of the sink that the delivery stage `last` writes, or of the declared `tables` of its function."""
+    """The mark of the sink that the delivery stage `last` writes, or of the `tables` of its function."""
     identity = sink_identity(last.pipeline, last.stage.name, Admin(settings.kafka_config()), last.generation)
-    if tables is not None and tables.is_declared:
+    if tables is not None:
         return tables.mark().of(identity)
     return mark_sink(session, writer, identity, retention_s=settings.snapshot_retention_s)

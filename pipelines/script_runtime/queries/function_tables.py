@@ -1,14 +1,13 @@
-"""Follows the tables that a query's `foreachBatch` function changes, and marks those that `--writes` declares.
+"""Follows the tables that a query's `foreachBatch` function changes, stamps its commits, and marks those tables.
 
 A call can fail between two writes, and a MERGE names no batch. So a mark is valid only if it is taken between two calls,
 after one that has succeeded.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import structlog
 from pyspark.sql import DataFrame, SparkSession
@@ -17,38 +16,57 @@ from pipelines.config.settings import Settings
 from pipelines.engine.data_errors import cause_of
 from pipelines.metastore.deploy import deployed_chains
 from pipelines.metastore.registry import PipelineDefinition, Registry
-from pipelines.metastore.standing_warnings import OTHER_WRITER, UNDECLARED_WRITE, StandingWarning, StandingWarnings
-from pipelines.plan.refs import SinkRef, is_unknown_command
+from pipelines.metastore.standing_warnings import (
+    OTHER_EDIT,
+    OTHER_WRITER,
+    UNDECLARED_WRITE,
+    StandingWarning,
+    StandingWarnings,
+)
+from pipelines.plan.refs import SinkRef
 from pipelines.reads.as_of import point_store
+from pipelines.script_runtime.queries.function_targets import Findings, FunctionTargets
 from pipelines.script_runtime.queries.writes import WriteReports
-from pipelines.scripts.compiler.lineage import location_of, target_location
+from pipelines.scripts.compiler.catalyst import jvm
+from pipelines.scripts.compiler.catalyst.static_tables import static_tables
+from pipelines.scripts.compiler.lineage import location_of
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord
-from pipelines.scripts.deployment.lineage import DeployedQuery, other_writers, records_of
-from pipelines.spark.commands import Commands, CommandWindow, tag_script_thread, unlisted
+from pipelines.scripts.deployment.lineage import DeployedQuery, records_of, stream_readers
+from pipelines.spark.commands import CommandWindow, tag_script_thread, unlisted
 from pipelines.spark.errors import CALL_ERRORS
-from pipelines.spark.java import is_stopped
 from pipelines.spark.scala import active
 from pipelines.spark.script_session import job_session
-from pipelines.tables.base import OWN_STAMPS, TABLES, FunctionMark, Mark, SinkMark, is_of_function, owner_of
-from pipelines.tables.calls.executed import written_by
+from pipelines.tables.base import (
+    IS_FOLLOWED,
+    NOT_APPENDED,
+    OWN_STAMPS,
+    TABLES,
+    FunctionMark,
+    Mark,
+    SinkMark,
+    is_of_function,
+    owner_of,
+)
 from pipelines.tables.declared import DeclaredTable
 from pipelines.tables.formats import format_named
-from pipelines.tables.owner import stamps_of
-from pipelines.tables.stamping import stamping
+from pipelines.tables.owner import STAMP_PREFIX, stamps_of
+from pipelines.tables.stamping import NOTE_SETTING, after_reading, is_stamped, stamping
+from pipelines.tables.writes.base import Write
 from pipelines.undo.points import spark_point_store
+from pipelines.undo.readers import SHARED_WITH_READERS
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.failpoints import reach
-from statestore.runtime.clock import now_ms
+from statestore.runtime.clock import Deadline, now_ms
 from statestore.snapshots.points import PointStore
 
 log = structlog.get_logger()
 # A restore point is of one of the newest batches.
 _MARKS_KEPT = 128
-_UNLISTED = "targets that Spark has not reported"
+_COLLECT_S = 3600.0
 
 
 class Marks(NamedTuple):
-    """What the declared tables held at a time. `error` says why that could not be read."""
+    """What the function's tables held at a time. `error` says why that could not be read of a declared one."""
 
     at_ms: int
     tables: Sequence[Mark] = ()
@@ -58,64 +76,67 @@ class Marks(NamedTuple):
         """The mark for a restore point of the query with this id. Raises `Unavailable`."""
         if self.error:
             raise Unavailable("a declared table cannot be marked", error=self.error)
-        return {"identity": identity, TABLES: list(self.tables)}
-
-
-@dataclass(frozen=True)
-class Findings:
-    """Where the findings go. `warn` stores a standing warning, given its kind and its text."""
-
-    reports: WriteReports
-    warn: Callable[[str, str], None]
+        return {"identity": identity, IS_FOLLOWED: True, "at_ms": self.at_ms, TABLES: list(self.tables)}
 
 
 class FunctionTables:
     """The `CallScope` for one run of a query, which was made in the `session`. `declared` are the paths and names of its tables.
 
-    findings: None for an earlier version of the script, whose tables are only marked.
     last_mark: gives the sink's mark in the query's newest restore point, if it has one.
+    retention_s: how long the records of its appends to folders are kept.
     """
 
     def __init__(
         self,
         session: SparkSession,
         query: DeployedQuery,
+        revision: int,
         declared: Sequence[str],
         masked: Callable[[str], str],
-        findings: Findings | None,
+        findings: Findings,
         last_mark: Callable[[], SinkMark | None],
+        retention_s: float,
     ) -> None:
         self._outer, self._session = session, job_session(session)
         self._masked, self._findings, self._last_mark = masked, findings, last_mark
         self._query, self._owner = query.record.name, f"{query.pipeline}/{query.record.name}"
-        self._tables = [DeclaredTable(self._session, each) for each in declared]
-        self._locations: Sequence[str] = query.record.declared_tables
+        self._revision, self._retention_s = revision, retention_s
+        self._declared = [DeclaredTable(self._session, each) for each in declared]
+        self._targets = FunctionTargets(self._session, self._query, query.record.declared_tables, masked, findings)
+        self.saw_write = self._targets.saw_write
         self._marks: dict[int, Marks] = {}
+        self._unreadable: set[str] = set()
+        self._collection = Deadline(0)
         # The tables as they were last checked for other writers, and the ids of the function's appends.
         self._checked: FunctionMark | None = None
         self._identity = ""
-        self._written: list[SinkRef] = []
-        self._warned: set[str] = set()
-        if declared:
-            tag_script_thread(session)
+        # Those to which others have appended in this run, and those in which the function has done more than that.
+        self._shared: set[str] = set()
+        self._rewritten: set[str] = set()
+        self._batch_session: SparkSession | None = None
+        tag_script_thread(session)
 
     @property
     def is_declared(self) -> bool:
         """Whether the function has declared tables."""
-        return bool(self._tables)
+        return bool(self._declared)
 
     def mark(self) -> Marks:
         """Mark the tables now. No call may be running, or have failed last."""
         at_ms = now_ms()
         try:
             with active(self._session), unlisted(self._session):
-                tables = [self._located(each.mark()) for each in self._tables]
+                # A folder needs no mark, but one that does not exist yet may become a table.
+                declared = {each: self._located(each.mark()) for each in self._declared if each.has_delta}
+                if declared:
+                    self._targets.declared = [each["location"] for each in declared.values()]
+                others = list(self._undeclared_marks())
         except Exception as error:
             # A missing point must not stop the query.
-            return Marks(at_ms, error=self._masked(cause_of(error)))
-        self._locations = [each["location"] for each in tables]
-        self._report_other_writers(tables)
-        return Marks(at_ms, tables)
+            return Marks(at_ms, error=self._masked(cause_of(error))) if self._declared else Marks(at_ms)
+        if declared:
+            self._report_other_writers(declared)
+        return Marks(at_ms, [*declared.values(), *others])
 
     def mark_as(self, batch: int) -> None:
         """Keep the marks of now as those after this batch."""
@@ -128,48 +149,88 @@ class FunctionTables:
         """The marks after this batch; None if this run has taken none."""
         return self._marks.get(batch)
 
-    def saw_write(self, ref: SinkRef) -> None:
-        """Note the target of a write that the function has made through `DataFrame.write` or `run_once`."""
-        self._written.append(ref)
-
     def reported_write(self) -> AbstractContextManager[None]:
         """See `CallScope`."""
         return unlisted(self._session)
 
     @contextmanager
+    def writing(self, write: Write, ref: SinkRef, *, is_once: bool) -> Iterator[None]:
+        """See `CallScope`."""
+        with self._targets.writing(write, ref, is_once=is_once):
+            has_read = is_once and self._reads_its_table(write, ref)
+            with after_reading(write.frame.sparkSession) if has_read else nullcontext():
+                yield
+
+    @contextmanager
     def call(self, frame: DataFrame, batch_id: int, identity: str) -> Iterator[None]:
         """See `CallScope`."""
-        self._identity = identity
-        window = CommandWindow(self._session)
-        try:
-            with stamping(self._owner, batch=frame.sparkSession, script=self._outer) if self._tables else nullcontext():
+        self._identity, self._batch_session = identity, frame.sparkSession
+        with stamping(self._owner, self._revision, batch_id, batch=frame.sparkSession, script=self._outer):
+            window = CommandWindow(self._session, NOTE_SETTING, STAMP_PREFIX)
+            try:
                 yield
-        except Exception:
-            # The function's own error says more.
-            with suppress(*CALL_ERRORS):
-                self._report_targets(window.close())
-            raise
-        commands = window.close()
-        if self._tables:
-            reach("function.before-marks")
-            self.mark_as(batch_id)
-        self._report_targets(commands)
+            except Exception:
+                # The function's own error says more.
+                with suppress(*CALL_ERRORS):
+                    self._targets.after_call(window.close())
+                raise
+            commands = window.close()
+        # The call may have created a declared table by its name, so that only its mark knows the location.
+        if self._declared:
+            self._mark_call(batch_id)
+        self._targets.after_call(commands)
+        if not self._declared:
+            self._mark_call(batch_id)
+        self._collect()
+
+    def _mark_call(self, batch_id: int) -> None:
+        reach("function.before-marks")
+        self.mark_as(batch_id)
+
+    def _reads_its_table(self, write: Write, ref: SinkRef) -> bool:
+        """Whether a stamped append through the batch's session takes rows from the table that it writes."""
+        if not format_named(ref.format).has_versions or write.frame.sparkSession is not self._batch_session:
+            return False
+        paths = [each.paths[0] for each in static_tables(jvm.analyzed(write.frame)) if each.versions is not None]
+        locations = (location_of(self._session, "parquet", path, None) for path in paths)
+        return bool(paths) and self._targets.url_of(ref) in locations and is_stamped(write)
 
     def _located(self, mark: Mark) -> Mark:
         return {**mark, "location": self._masked(location_of(self._session, "parquet", mark["url"], None))}
 
-    def _report_other_writers(self, marks: Sequence[Mark]) -> None:
+    def _undeclared_marks(self) -> Iterator[Mark]:
+        for url in self._targets.tables - self._unreadable:
+            if (location := self._masked(url)) in self._targets.declared:
+                continue
+            try:
+                yield {**DeclaredTable(self._session, url).mark(), "location": location}
+            except CALL_ERRORS:
+                # As for a table that this run has not written, a rewind takes the mark from the table's log.
+                self._unreadable.add(url)
+
+    def _collect(self) -> None:
+        if not self._targets.folders or not self._collection.has_passed:
+            return
+        self._collection = Deadline(_COLLECT_S)
+        for url in self._targets.folders:
+            try:
+                DeclaredTable(self._session, url).collect(self._owner, self._retention_s)
+            except CALL_ERRORS as error:
+                log.warning("could not delete old records", query=self._query, error=self._masked(cause_of(error)))
+
+    def _report_other_writers(self, marks: Mapping[DeclaredTable, Mark]) -> None:
         """Look at the commits since the last marks, which an earlier run may have taken."""
-        checked, self._checked = self._checked, {**(self._checked or {TABLES: ()}), TABLES: marks}
+        checked, tables = self._checked, list(marks.values())
+        self._checked = {**(checked or {TABLES: ()}), IS_FOLLOWED: True, TABLES: tables}
         try:
             if checked is None:
                 last = self._last_mark()
                 checked = last if last is not None and is_of_function(last) else {TABLES: ()}
-                self._checked = {**checked, TABLES: marks}
+                self._checked = {**checked, IS_FOLLOWED: True, TABLES: tables}
             own = owner_of(checked)
             own["identity"], own[OWN_STAMPS] = self._identity or own.get("identity", ""), stamps_of(self._owner)
             before = {each["location"]: each for each in checked[TABLES]}
-            for table, now in zip(self._tables, marks, strict=True):
+            for table, now in marks.items():
                 if (then := before.get(now["location"], now)) != now:
                     self._check(table, {**own, **then})
         except (*CALL_ERRORS, RollforwardError) as error:
@@ -177,68 +238,31 @@ class FunctionTables:
             log.warning("could not look for other writers", query=self._query, error=self._masked(cause_of(error)))
 
     def _check(self, table: DeclaredTable, mark: Mark) -> None:
+        location, reason = mark["location"], ""
         try:
             with active(self._session), unlisted(self._session):
-                table.require_only_writer(mark, self._owner)
+                writers = table.writers_since(mark, self._owner)
         except InvalidInput as rejected:
-            text = f"{mark['location']} is declared as a table of {self._query}, but {rejected.fields['reason']}"
-            self._warn(OTHER_WRITER, f"{text.removesuffix(' since then')}. A rewind to before that is rejected.")
-
-    def _report_targets(self, commands: Commands | None) -> None:
-        written, self._written = self._written, []
-        if self._findings is None or is_stopped(self._session):
-            return
-        reports, declared = self._findings.reports, self._locations
-        if declared:
-            reports.report_declared(self._query, declared)
-        if commands is None:
-            self._report_target(_UNLISTED, is_restorable=False)
-            commands = Commands([], [], [])
-        with active(self._session), unlisted(self._session):
-            own = [*written, *self._targets_of(commands.own)]
-            # A guess must not enter the lineage, but it has to keep a rewind from being inexact.
-            guessed = self._targets_of(commands.unattributed) if self._tables else []
-            locations = {ref: self._masked(target_location(self._session, ref)) for ref in (*own, *guessed)}
-            of_script = {
-                self._masked(target_location(self._session, ref)) for ref in self._targets_of(commands.of_script)
-            }
-        # Such a commit has the pipeline's stamp, so nothing else shows that no replay would write it again.
-        for location in of_script.intersection(declared):
-            self._report_target(f"{location} from the script's own thread", is_restorable=False)
-        for ref, location in locations.items():
-            if ref in own:
-                reports.report_output(self._query, location)
-            if location not in declared and (ref in own or not reports.is_of_another(self._query, location)):
-                is_restorable = bool(location) and format_named(ref.format).has_versions
-                self._report_target(location or ref.masked(self._masked).text, is_restorable=is_restorable)
-
-    def _targets_of(self, commands: Sequence[Any]) -> list[SinkRef]:
-        return [ref for each in commands if (ref := written_by(self._session, each)) is not None]
-
-    def _report_target(self, target: str, *, is_restorable: bool) -> None:
-        assert self._findings is not None
-        reports = self._findings.reports
-        if not self._tables:
-            reports.report_target(self._query, target, is_restorable=is_restorable)
-            return
-        # A batch that ends before its finding is stored would hide that finding from a rewind.
-        target = reports.record_target(self._query, target, is_restorable=is_restorable)
-        if is_unknown_command(target):
-            text = f"During a call of the function of {self._query}, Spark ran the {target}."
-            self._warn(UNDECLARED_WRITE, f"{text} It may write anywhere, so a rewind needs --allow-repeats.")
+            reason = str(rejected.fields["reason"])
         else:
-            text = f"During a call of the function of {self._query}, there was a write to {target}."
-            self._warn(UNDECLARED_WRITE, f"{text} --writes does not declare that, so a rewind is rejected.")
-
-    def _warn(self, kind: str, text: str) -> None:
-        if self._findings is not None and text not in self._warned:
-            self._warned.add(text)
-            log.warning(text)
-            self._findings.warn(kind, text)
+            self._shared |= {location} if writers.shared else set()
+            self._rewritten |= {location} if writers.rewrites else set()
+            if writers.obstacle is not None:
+                reason = writers.obstacle.reason
+            elif location in self._shared & self._rewritten:
+                reason = NOT_APPENDED
+            elif writers.shared and self._findings.has_readers(location):
+                reason = SHARED_WITH_READERS
+            elif writers.edits:
+                text = f"Someone has run DELETE or UPDATE on {location}. A rewind to before that needs"
+                self._targets.warn(OTHER_EDIT, f"{text} --allow-lost-edits {self._query}.")
+        if reason:
+            text = f"{location} is declared as a table of {self._query}, but {reason.replace(' since then', '')}."
+            self._targets.warn(OTHER_WRITER, f"{text} A rewind to before that is rejected.")
 
 
 def findings_of(row: PipelineDefinition, record: QueryRecord, registry: Registry, reports: WriteReports) -> Findings:
-    """For a query that is about to start. It also renews the warnings that depend on the declarations."""
+    """For a query that is about to start. It also ends the warnings that the declarations have outdated."""
     warnings = StandingWarnings(registry.engine)
 
     def warn(kind: str, text: str) -> None:
@@ -247,11 +271,7 @@ def findings_of(row: PipelineDefinition, record: QueryRecord, registry: Registry
     stored = next((each for each in records_of(registry.pipeline(row.name)) if each.name == record.name), record)
     if not (record.declared_tables and stored.seen_targets):
         reports.report_later(partial(warnings.end, row.name, record.name, UNDECLARED_WRITE))
-    for location in record.declared_tables:
-        if others := other_writers(registry.pipelines(), location, f"{row.name}.{record.name}"):
-            text = f"{location} is declared as a table of {record.name}, but {others} writes it too."
-            warn(OTHER_WRITER, f"{text} A rewind is rejected while both do.")
-    return Findings(reports, warn)
+    return Findings(reports, warn, lambda location: bool(stream_readers(registry.pipelines(), location)))
 
 
 def newest_mark(query: DeployedQuery, registry: Registry, settings: Settings) -> SinkMark | None:

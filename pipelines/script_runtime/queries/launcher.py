@@ -40,6 +40,7 @@ from pipelines.script_runtime.arrow_batches.query import ArrowBatches
 from pipelines.script_runtime.queries.delivery import delivered_mark, query_sink
 from pipelines.script_runtime.queries.exported import require_not_continued
 from pipelines.script_runtime.queries.function_tables import FunctionTables, findings_of, newest_mark
+from pipelines.script_runtime.queries.function_targets import Findings
 from pipelines.script_runtime.queries.lags import SparkLags
 from pipelines.script_runtime.queries.live import LiveQuery, Queries
 from pipelines.script_runtime.queries.locations import (
@@ -79,6 +80,7 @@ from pipelines.spark.tuning import with_state_partitions
 from pipelines.tables.checkpoints import require_no_skipping
 from pipelines.tables.formats import format_named
 from pipelines.tables.open import open_sink
+from pipelines.tables.stamping import NOTE_OPTION, with_stamp
 from pipelines.tables.summary import SINK, Summaries
 from pipelines.tables.writer import Writer
 from pipelines.tables.written import function_tables, summaries_of
@@ -160,7 +162,8 @@ class Launcher:
             self._planner.latest.ends = self._shared_latest()
             planned = self._planner.plan(frame, writer, self._queries)
         require_shared_query(frame, planned, self._row.name, self._settings)
-        return planned
+        owner = f"{self._row.name}/{planned.record.name}"
+        return replace(planned, writer=with_stamp(frame.sparkSession, planned.writer, owner, self._row.revision))
 
     def start(self, frame: DataFrame, writer: Writer, native: DataStreamWriter) -> LiveQuery:
         """Plan, register and start a query, when the script calls `writeStream.start()`."""
@@ -396,6 +399,8 @@ class Launcher:
                 native.trigger(**writer.trigger)
         if location is not None:
             native.option("checkpointLocation", location)
+        if writer.stamp:
+            native.option(NOTE_OPTION, writer.stamp)
         open_sink(session, writer).before_stream()
         tables = self._function_tables(planned, session)
         points = None if location is None else self._begin_points(frame, planned, location, tables)
@@ -496,10 +501,13 @@ class Launcher:
             return None
         record = planned.record
         declared = tables_of(self._script.written_tables, record, self._script.queries)
-        findings = findings_of(self._row, record, self._registry, self.writes) if self.reports_writes else None
+        findings = Findings(self.writes)
+        if self.reports_writes:
+            findings = findings_of(self._row, record, self._registry, self.writes)
         query = DeployedQuery(self._row.name, record)
         last_mark = partial(newest_mark, query, self._registry, self._settings)
-        return FunctionTables(session, query, declared, self._secrets.masked, findings, last_mark)
+        masked, retention_s = self._secrets.masked, self._settings.snapshot_retention_s
+        return FunctionTables(session, query, self._row.revision, declared, masked, findings, last_mark, retention_s)
 
     def _guarding(self, planned: PlannedQuery, tables: FunctionTables | None) -> dict[str, Any]:
         query, is_followed = planned.record.name, self.reports_writes and is_callback(planned.writer)

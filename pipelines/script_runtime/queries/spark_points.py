@@ -2,7 +2,7 @@
 
 A point is of the last batch in the commit log. The sink's mark leaves out any later batch, so it does not matter whether
 Spark is writing one, or has failed in one. A function's tables are marked after each call instead, and a batch without
-such marks gets no point. Spark keeps the state of its last hundred batches, so the copy seldom has to start again.
+such marks gets no point if any are declared. Spark keeps the state of its last hundred batches, so the copy seldom has to start again.
 """
 
 import math
@@ -33,7 +33,7 @@ from pipelines.scripts.compiler.planner import PlannedQuery
 from pipelines.sources.compaction_watch import CompactionWatch
 from pipelines.spark.background import run_in_background
 from pipelines.tables.added_marks import add_table_marks
-from pipelines.tables.base import SinkMark
+from pipelines.tables.base import IS_FOLLOWED, TABLES, SinkMark
 from pipelines.tables.marks import mark_sink
 from pipelines.tables.sources import TableOffset, TableStream
 from pipelines.undo.locations import locations_of
@@ -86,7 +86,7 @@ class SparkPoints:
     ) -> None:
         self.warning = self.start_id = ""
         self._is_held = is_held
-        self._tables = tables if tables is not None and tables.is_declared else None
+        self._tables = tables
         config = settings.snapshot_config()
         is_stateful = config is not None and has_state(jvm.analyzed(frame))
         self._state = StatePoints(frame.sparkSession, location, row.name, config) if config and is_stateful else None
@@ -268,7 +268,7 @@ class SparkPoints:
             self._put(query_id, start, START, revision=0, at_ms=started_ms)
 
     def _is_marked(self, batch: int) -> bool:
-        return self._tables is None or self._tables.marks_after(batch) is not None
+        return self._tables is None or not self._tables.is_declared or self._tables.marks_after(batch) is not None
 
     def _has_start(self) -> bool:
         """Whether the query can go back to before its first batch. Spark applies an initial state only in batch 0."""
@@ -314,11 +314,13 @@ class SparkPoints:
         sink: SinkMark | None
         if self._tables is None:
             sink = mark_sink(session, writer, query_id, retention_s=settings.snapshot_retention_s, batch=last.batch)
-        elif (marks := self._tables.marks_after(last.batch)) is None:
-            raise Unavailable("the function's tables were not marked after the batch", batch=last.batch)
-        else:
+        elif (marks := self._tables.marks_after(last.batch)) is not None:
             # A backfill since then is not in the marks, and must count as one after the point.
             sink, at_ms = marks.of(query_id), marks.at_ms
+        elif self._tables.is_declared:
+            raise Unavailable("the function's tables were not marked after the batch", batch=last.batch)
+        else:
+            sink = {"identity": query_id, IS_FOLLOWED: False, TABLES: []}
         topics = self._admin.describe(list(kafka_offsets(last.offsets)))
         position = SparkPosition(
             query_id,

@@ -16,6 +16,8 @@ from pipelines.metastore.embedded import execute
 from pipelines.metastore.function_calls import Calls
 from pipelines.metastore.statement import Job, Statement, add_query
 from pipelines.plan.refs import QueryRefs, SinkRef
+from pipelines.plan.targets import FURTHER, is_declarable
+from pipelines.scripts.deployment.declared_tables import TABLES_MAX
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from pipelines.tables.write_terms import AT_LEAST_ONCE
 from statestore.errors import InvalidInput, text_of
@@ -24,7 +26,6 @@ from statestore.failpoints import reach
 log = structlog.get_logger()
 # A function may write to a new folder in every batch, and each report is a command in the log.
 _REPORTS_MAX = 20
-_FURTHER_TARGETS = "further targets"
 _RETRY_S = 2.0
 
 
@@ -53,7 +54,7 @@ class WriteReports:
         self._targets: dict[str, dict[str, bool]] = {}
         self._lineage_reports: Counter[str] = Counter()
         self._reports = ReportQueue(pipeline)
-        self._closed = threading.Event()
+        self._closed, self._recording = threading.Event(), threading.Lock()
 
     def report_lineage(self, record: QueryRecord) -> None:
         """Queue a report of what a query reads and writes if that has changed. A new query has just stored its own."""
@@ -121,31 +122,24 @@ class WriteReports:
         """Whether another query of the script is known to write this table or folder."""
         return any(location in each.outputs for each in list(self._records.values()) if each.name != query)
 
-    def report_target(self, query: str, target: str, *, is_restorable: bool) -> None:
-        """Queue an addition to the `seen_targets` of a function without declared tables, unless they are too many."""
-        before = self._seen_targets(query)
-        if target not in before and len(before) < _REPORTS_MAX:
-            seen = self._targets[query] = {**before, target: is_restorable}
-            self._send_and_wait(_target_fields(query, seen), 0, on_error=lambda: self._targets[query].pop(target, None))
-
-    def record_target(self, query: str, target: str, *, is_restorable: bool) -> str:
+    def record_target(self, query: str, target: str) -> str:
         """Add to a function's `seen_targets`, and return once the metastore has that. The result is the entry's name.
 
         It outlasts an outage, because the batch would call the function again if it failed.
         """
-        before = self._seen_targets(query)
-        if target not in before and len(before) >= _REPORTS_MAX:
-            target, is_restorable = _FURTHER_TARGETS, False
-        if target not in before:
-            seen = {**before, target: is_restorable}
-            reach("function.before-target")
-            self._store(self._statement(queries=[_target_fields(query, seen)]), query)
-            reach("function.target-recorded")
-            self._targets[query] = seen
+        # A function may write from several threads.
+        with self._recording:
+            known = self._records.get(query)
+            before = self._targets.setdefault(query, {} if known is None else dict(known.seen_targets))
+            if target not in before and len(before) >= TABLES_MAX:
+                target = FURTHER
+            if before.get(target) != is_declarable(target):
+                seen = {**before, target: is_declarable(target)}
+                reach("function.before-target")
+                self._store(self._statement(queries=[_target_fields(query, seen)]), query)
+                reach("function.target-recorded")
+                self._targets[query] = seen
         return target
-
-    def _seen_targets(self, query: str) -> dict[str, bool]:
-        return self._targets.setdefault(query, dict(self._records[query].seen_targets))
 
     def _store(self, statement: Statement, query: str) -> None:
         """Raises if the metastore rejects the statement, or the driver ends first."""
@@ -157,7 +151,7 @@ class WriteReports:
                 raise
             except Exception as error:
                 cause = without_secrets(text_of(error))[:300]
-                log.warning("the batch waits until the metastore has its undeclared write", query=query, error=cause)
+                log.warning("the batch waits until the metastore has the target of its write", query=query, error=cause)
                 if self._closed.wait(_RETRY_S):
                     raise
 

@@ -4,7 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from pyspark.sql import SparkSession
 
+from pipelines.config.masking import without_secrets
 from pipelines.plan.query_lookup import find_query
+from pipelines.scripts.compiler.lineage import target_location
 from pipelines.scripts.deployment.declared_tables import READS, WRITES, Targets, tables_of, writes_advice
 from pipelines.scripts.deployment.definition import TABLE_FIELDS, QueryRecord, Script
 from pipelines.tables.declared import DeclaredTable
@@ -34,24 +36,29 @@ def require_declarable(
         if reason := DeclaredTable(session, given).why_not_restorable():
             hint = "a path needs a slash, as in ./orders"
             raise InvalidInput(
-                f"{WRITES} takes only Delta tables that a rewind can restore", table=given, reason=reason, hint=hint
+                f"{WRITES} takes only Delta tables and folders that a rewind can restore",
+                table=given,
+                reason=reason,
+                hint=hint,
             )
-    for other in earlier:
-        for own, others in ((record.declared_tables, other.outputs), (record.outputs, other.declared_tables)):
-            if other.name != record.name and (shared := sorted(set(own) & set(others))):
-                queries = f"{other.name}, {record.name}"
-                raise InvalidInput(f"two queries write a table that {WRITES} names", table=shared[0], queries=queries)
+
+
+def resolution_notices(
+    session: SparkSession, script: Script, record: QueryRecord, earlier: Sequence[QueryRecord]
+) -> Iterator[str]:
+    """Where each table is that `--writes` names for a query, so that a misspelt one shows."""
+    for given in tables_of(script.written_tables, record, earlier):
+        table = DeclaredTable(session, given)
+        location = without_secrets(target_location(session, table.ref))
+        yield f"{WRITES} of {record.name} names {location}{'' if table.exists() else ', which does not exist yet'}"
 
 
 def table_notices(records: Sequence[QueryRecord], deployed: Script | None) -> Iterator[str]:
-    """What a deploy says of the declarations that it adds or removes, and of those that are missing."""
+    """What a deploy says of the declarations that it removes, and of those that are missing."""
     earlier = {each.name: each for each in deployed.queries} if deployed else {}
     pairs = [(each, earlier.get(each.name, each)) for each in records]
-    targets = {now.name: Targets(now.declared_tables, before.seen_targets) for now, before in pairs}
     for now, before in pairs:
-        if added := [each for each in now.declared_tables if each not in before.declared_tables]:
-            yield f"a rewind of {now.name} can restore {', '.join(added)} only to points from now on"
         if removed := [each for each in before.declared_tables if each not in now.declared_tables]:
             yield f"{WRITES} no longer names {', '.join(removed)} for {now.name}; give it for every query at once"
-        if advice := writes_advice(now.name, targets):
+        if advice := writes_advice(now.name, Targets(now.declared_tables, before.seen_targets)):
             yield advice[0].lower() + advice[1:].removesuffix(".")

@@ -7,14 +7,17 @@ from typing import Any, NamedTuple
 
 from pipelines.config.masking import without_secrets
 from pipelines.plan.query_lookup import find_query
-from pipelines.plan.refs import is_unknown_command
+from pipelines.plan.targets import is_declarable, undeclared_among
 from pipelines.scripts.deployment.definition import QueryRecord, Request, TablesByQuery
 from statestore.errors import InvalidInput
 
 WRITES, READS = "--writes", "--reads"
 # Each one is marked after every call.
 TABLES_MAX = 50
-_UNSEEN = "Writes that do not go through Spark cannot be seen."
+PROMISE = (
+    "that the function writes only through Spark, keeps no other state, and gives the same tables "
+    "whenever it runs and however its input is cut into batches"
+)
 
 
 class Targets(NamedTuple):
@@ -24,19 +27,19 @@ class Targets(NamedTuple):
     seen: Sequence[Sequence[Any]]
 
     @property
-    def undeclared(self) -> dict[str, bool]:
-        """What its function has written besides, and whether each could be declared."""
-        places = ((target, is_restorable) for target, is_restorable in self.seen if not is_unknown_command(target))
-        return {target: is_restorable for target, is_restorable in places if target not in self.declared}
+    def undeclared(self) -> list[str]:
+        """What its function has written besides."""
+        return undeclared_among([target for target, _ in self.seen], self.declared)
 
 
 def with_tables(request: Request, writes: Sequence[str] | None, reads: Sequence[str] | None) -> Request:
     """The request with the values of both options; None for one that was not given. Raises `InvalidInput`."""
-    written = None if writes is None else _parsed(WRITES, writes)
-    return replace(request, written_tables=written, read_tables=None if reads is None else _parsed(READS, reads))
+    written = None if writes is None else parsed_tables(WRITES, writes)
+    return replace(request, written_tables=written, read_tables=None if reads is None else parsed_tables(READS, reads))
 
 
-def _parsed(option: str, values: Sequence[str]) -> TablesByQuery:
+def parsed_tables(option: str, values: Sequence[str]) -> TablesByQuery:
+    """The values of an option, each QUERY=TABLE[,TABLE]. Raises `InvalidInput`."""
     found: dict[str, set[str]] = {}
     for given in filter(None, values):
         query, _, listed = given.partition("=")
@@ -60,14 +63,19 @@ def tables_of(declared: Mapping[str, Sequence[str]], record: QueryRecord, others
     return list(dict.fromkeys(table for tables in own for table in tables))
 
 
-def writes_advice(query: str, targets: Mapping[str, Targets]) -> str:
-    """What to declare for a function; empty if it has written nothing undeclared. `targets` has all queries of its script."""
-    own = targets[query]
-    if others := [target for target, is_restorable in own.undeclared.items() if not is_restorable]:
-        return f"A rewind cannot undo the function of {query}, because of writes to {', '.join(others)}. Only its own Delta tables can be declared."
-    if not own.undeclared:
+def writes_option(query: str, tables: Iterable[str]) -> str:
+    """The option that declares these tables, for a shell."""
+    return f"{WRITES} {shlex.quote(f'{query}={",".join(tables)}')}"
+
+
+def writes_advice(query: str, targets: Targets) -> str:
+    """What a rewind of a function needs; empty if it has written nothing undeclared."""
+    if others := [each for each in targets.undeclared if not is_declarable(each)]:
+        return (
+            f"A rewind cannot undo the function of {query}, because of writes to {', '.join(others)}. "
+            "Only Delta tables and appends to folders can be declared."
+        )
+    if not targets.undeclared:
         return ""
-    # The option replaces all declarations.
-    tables = {name: list(each.declared) for name, each in targets.items()} | {query: [*own.declared, *own.undeclared]}
-    options = " ".join(WRITES + " " + shlex.quote(f"{name}={','.join(each)}") for name, each in tables.items() if each)
-    return f"To let a rewind restore the tables of {query}, deploy with `--replace {options}`. {_UNSEEN}"
+    option = writes_option(query, [*targets.declared, *targets.undeclared])
+    return f"To restore the tables of {query}, a rewind needs `{option}`."

@@ -11,6 +11,7 @@ from pipelines.spark.java import items
 from pipelines.spark.scala import is_instance
 from pipelines.tables.calls.changes import quoted_name
 from pipelines.tables.catalog import table_format
+from pipelines.tables.delta.log import NOTE_OPTION
 
 # The commands that leave the rows of all tables as they are. A name that ends with `*` stands for all that begin so.
 _HARMLESS = (
@@ -55,6 +56,17 @@ def written_by(session: SparkSession, command: Any) -> SinkRef | None:
     except CALL_ERRORS:
         # Another version of a connector may have other fields.
         return _unknown(kind)
+
+
+def has_own_note(command: Any) -> bool:
+    """Whether it is a `DataFrame.write` whose options replace the session's note for its commit."""
+    if is_instance(command, "execution.datasources.SaveIntoDataSourceCommand"):
+        options = command.options()
+    elif is_instance(command, "catalyst.plans.logical.AppendData"):
+        options = command.writeOptions()
+    else:
+        return False
+    return NOTE_OPTION in options.keys().mkString("\n").lower().splitlines()
 
 
 def _target_of(session: SparkSession, kind: str, command: Any) -> SinkRef | None:

@@ -16,6 +16,7 @@ from pipelines.tables.arrow.support import column_obstacles, nested_types
 from pipelines.tables.base import CommitFiles
 from pipelines.tables.batch import Delivery
 from pipelines.tables.ledger import holds_batch
+from pipelines.tables.owner import with_batch
 from pipelines.tables.writer import Writer
 from statestore.runtime.clock import now_ms
 
@@ -88,7 +89,8 @@ class DeltaAppends:
         )
         mode = java.org.apache.spark.sql.streaming.OutputMode.Append()
         update = getattr(self._delta, "DeltaOperations$StreamingUpdate")
-        operation = update(mode, delivery.identity, delivery.batch_id, java.scala.Option.empty())
+        note = with_batch(self._writer.stamp, delivery.batch_id) if self._writer.stamp else None
+        operation = update(mode, delivery.identity, delivery.batch_id, java.scala.Option.apply(note))
         version = transaction.commit(java.PythonUtils.toSeq(actions), operation)
         self._last = (transaction.metadata().id(), version, delivery.identity), delivery.batch_id
 

@@ -5,9 +5,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from pipelines.tables.owner import REWIND_NOTE, is_stamp
+from pipelines.tables.owner import REWIND_NOTE, is_stamp, stamp_in
 
 CLUSTERING_DOMAIN = "delta.clustering"
+# The tag of a rewind's commit that has left the rows of other writers. It has the undone versions, as a JSON list.
+UNDONE_TAG = "rollforward.undone"
 _INLINE = "i"
 
 
@@ -20,6 +22,20 @@ class Vector(NamedTuple):
 
 # A data file is named by its path.
 File = str | Vector
+
+
+class FileId(NamedTuple):
+    """A data file with the rows that it gives its table. `vector` names its deletion vector, if it has one."""
+
+    path: str
+    vector: str = ""
+
+    @classmethod
+    def of(cls, action: Mapping[str, Any]) -> FileId:
+        """From an `add` or a `remove`."""
+        vector = action.get("deletionVector") or {}
+        parts = (vector.get(name) for name in ("storageType", "pathOrInlineDv", "offset"))
+        return cls(action["path"], "\n".join(str(each) for each in parts if each is not None))
 
 
 class StreamedFiles(NamedTuple):
@@ -64,7 +80,10 @@ class Commit:
     parameters: those of its operation. `engine` names the software that has written it.
     has_partitions: the files that it added are in partitions.
     metadata, clustering: its `metaData` action and its JSON of the clustering columns, if it has any.
-    time_ms: its in-commit timestamp, if the table has those.
+    time_ms: its in-commit timestamp, if the table has those. `written_ms` is by the clock of its writer.
+    has_read: its writer says that it has read the table.
+    undone: for a rewind that has left the rows of other writers, the versions that it has undone.
+    added_vectors, removed_vectors: by path, the deletion vectors of those files.
     """
 
     added: frozenset[str]
@@ -83,6 +102,26 @@ class Commit:
     clustering: str | None = None
     time_ms: int | None = None
     streamed: StreamedFiles = field(default_factory=StreamedFiles)
+    written_ms: int | None = None
+    has_read: bool = False
+    undone: tuple[int, ...] | None = None
+    added_vectors: Mapping[str, str] = field(default_factory=dict, hash=False)
+    removed_vectors: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+    @property
+    def stamp(self) -> str:
+        """The query or the pipeline that its note names, as in `stamps_of`; empty if it has no stamp."""
+        return stamp_in(self.note)
+
+    @property
+    def added_ids(self) -> set[FileId]:
+        """The files that it has added."""
+        return {FileId(path, self.added_vectors.get(path, "")) for path in self.added}
+
+    @property
+    def removed_ids(self) -> set[FileId]:
+        """The files that it has removed."""
+        return {FileId(path, self.removed_vectors.get(path, "")) for path in self.removed}
 
     @property
     def changes_definition(self) -> bool:
@@ -102,13 +141,17 @@ class Commit:
         def values(action: str, name: str) -> frozenset[Any]:
             return frozenset(each[action].get(name) for each in actions if action in each)
 
+        def vectors(action: str) -> dict[str, str]:
+            return dict(FileId.of(each[action]) for each in actions if each.get(action, {}).get("deletionVector"))
+
         about: dict[str, Any] = next((each["commitInfo"] for each in actions if "commitInfo" in each), {})
         rows = (about.get("operationMetrics") or {}).get("numOutputRows")
         changes_rows = bool((values("add", "dataChange") | values("remove", "dataChange")) - {False})
         files = values("add", "path"), values("remove", "path")
-        described = about.get("operation", ""), about.get("userMetadata", "")
+        described = about.get("operation", ""), about.get("userMetadata") or ""
         batches = {each["txn"]["appId"]: each["txn"].get("version", -1) for each in actions if "txn" in each}
         restored = _restored_version(about.get("userMetadata"), about.get("operationParameters"))
+        undone = (about.get("tags") or {}).get(UNDONE_TAG)
         counted = None if rows is None else int(rows)
         domains = (each["domainMetadata"] for each in actions if "domainMetadata" in each)
         clusterings = (each for each in domains if each["domain"] == CLUSTERING_DOMAIN)
@@ -121,6 +164,11 @@ class Commit:
             clustering=next(("" if each.get("removed") else each["configuration"] for each in clusterings), None),
             time_ms=about.get("inCommitTimestamp"),
             streamed=StreamedFiles.of(actions),
+            written_ms=about.get("timestamp"),
+            has_read=about.get("isBlindAppend") is False,
+            undone=None if undone is None else tuple(json.loads(undone)),
+            added_vectors=vectors("add"),
+            removed_vectors=vectors("remove"),
         )
 
 

@@ -110,7 +110,7 @@ class EditHistory:
     def _add(self, version: int, commit: Commit, about: dict[str, Any]) -> None:
         if version > self._newest - _RECENT_COMMITS:
             self._recent[version] = commit
-        if commit.note in stamps_of(self._owner.name):
+        if self._is_of_function(commit):
             self.first_stamped = version if self.first_stamped is None else min(version, self.first_stamped)
         elif self._owner.wrote(commit.applications, commit.note):
             if accepted := (about.get("tags") or {}).get(ACCEPTED_TAG):
@@ -118,6 +118,11 @@ class EditHistory:
         elif commit.removed and commit.changes_rows and not commit.note.startswith(REWIND_NOTE):
             self._edits.append(Edit(version, commit.operation, about.get("timestamp", 2**62), _may_upsert(about)))
             self._wanted |= commit.removed
+
+    def _is_of_function(self, commit: Commit) -> bool:
+        """In 0.8.0, only a declared function had stamps, and they named no revision."""
+        is_by_declaration = self._owner.is_declared or commit.note == commit.stamp
+        return is_by_declaration and commit.stamp in stamps_of(self._owner.name)
 
 
 def _may_upsert(about: dict[str, Any]) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from pipelines.tables.delta.commit import Commit
+from pipelines.tables.delta.commit import Commit, FileId
 from pipelines.tables.delta.log import DeltaLog
 
 # These add a file that the table already has only together with its removal.
@@ -44,7 +44,7 @@ class FileChanges:
             for path in commit.removed:
                 last_added.pop(path, None)
             last_added |= dict.fromkeys(commit.added, version)
-        old = _actions(log, "remove", first_removed)
+        old = actions_of(log, "remove", first_removed)
         if old is None or any(each.get("size") is None for each in old.values()):
             return None
         return cls(log, old, last_added)
@@ -61,10 +61,10 @@ class FileChanges:
     @cached_property
     def net(self) -> tuple[list[Action], list[Action]] | None:
         """The additions of the files that only the later version has, and the removals of those that only the earlier one has."""
-        if (new := _actions(self.log, "add", self.last_added)) is None:
+        if (new := actions_of(self.log, "add", self.last_added)) is None:
             return None
         # An earlier rewind has brought these back.
-        same = {path for path in new.keys() & self.old.keys() if _vector(new[path]) == _vector(self.old[path])}
+        same = {path for path in new.keys() & self.old.keys() if FileId.of(new[path]) == FileId.of(self.old[path])}
         return [new[path] for path in new.keys() - same], [self.old[path] for path in self.old.keys() - same]
 
 
@@ -74,12 +74,7 @@ def rows_of(file: Action) -> int | None:
     return None if written is None else int(written) - int((file.get("deletionVector") or {}).get("cardinality", 0))
 
 
-def _vector(file: Action) -> list[object]:
-    vector = file.get("deletionVector") or {}
-    return [vector.get(name) for name in ("storageType", "pathOrInlineDv", "offset")]
-
-
-def _actions(log: DeltaLog, kind: str, versions: Mapping[str, int]) -> dict[str, Action] | None:
+def actions_of(log: DeltaLog, kind: str, versions: Mapping[str, int]) -> dict[str, Action] | None:
     """For each path, its action of this kind in its version. None unless each has exactly one."""
     paths = defaultdict(set)
     for path, version in versions.items():

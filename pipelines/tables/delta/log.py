@@ -19,7 +19,7 @@ from pipelines.tables.delta.commit import Commit
 
 _COMMITS_MAX = 1000
 # The setting from which a commit gets its `userMetadata`, unless the write has that option.
-NOTE_SETTING = "spark.databricks.delta.commitInfo.userMetadata"
+NOTE_SETTING, NOTE_OPTION = "spark.databricks.delta.commitInfo.userMetadata", "usermetadata"
 CATALOG_MANAGED = "the Delta table is catalog-managed, and Rollforward only appends to such a table"
 CATALOG_MANAGED_HINT = "correct its rows with SQL; `rollforward backfill --into` gives you the right ones"
 _NEEDS_NAME = "DELTA_PATH_BASED_ACCESS_TO_CATALOG_MANAGED_TABLE_BLOCKED"
@@ -193,6 +193,11 @@ def needs_name(error: Exception) -> bool:
     """Whether Delta has refused to open a catalog-managed table by its path."""
     refusals = (cause for cause in java_causes(error) if is_instance(cause, "delta.DeltaIllegalStateException"))
     return any(refusal.getErrorClass() == _NEEDS_NAME for refusal in refusals)
+
+
+def is_conflict(error: Exception) -> bool:
+    """Whether a commit has failed because of another one since its transaction began."""
+    return any(each in str(error) for each in ("DELTA_CONCURRENT", "DELTA_METADATA_CHANGED", "DELTA_PROTOCOL_CHANGED"))
 
 
 def committed_version(log: DeltaLog | None, application: str) -> int:

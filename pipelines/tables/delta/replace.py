@@ -21,7 +21,7 @@ from pipelines.spark.scala import java_class, option, seq, session_state, sql_cl
 from pipelines.tables.delta.commit import Commit
 from pipelines.tables.delta.edited_rows import EditedRows
 from pipelines.tables.delta.edits import ACCEPTED_TAG, EditHistory
-from pipelines.tables.delta.log import DeltaLog
+from pipelines.tables.delta.log import DeltaLog, is_conflict
 from pipelines.tables.owner import REWIND_NOTE, Owner
 from pipelines.tables.slices import Difference, Slice, by_hand, periods_of, with_partition_values
 from pipelines.tables.time_column import HOUR_S
@@ -125,7 +125,7 @@ class DeltaReplace:
         try:
             transaction.commit(actions, operation, substitution(tags))
         except SPARK_ERRORS as error:
-            if "DELTA_CONCURRENT" in str(error):
+            if is_conflict(error):
                 raise Unavailable("another writer changed the Delta table during the backfill") from error
             raise
         reach("sink-backfill.committed")

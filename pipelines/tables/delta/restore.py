@@ -1,15 +1,17 @@
 """Restores a Delta table: one commit gives it the data files of the marked version again.
 
+If others have appended since, that commit only takes the query's own commits out; see `writers.py` and `subtraction.py`.
+
 Delta's RESTORE command would also undo what others have changed in the table's definition, and could not be tied to the
-version that was checked for other writers. This commit has the definition that `redefinition.py` chooses, and fails if anyone
-changes rows after the check. On S3 that takes the conditional writes of Delta 4.5; see `warnings`.
+version that was checked for other writers. This commit has the definition that `redefinition.py` chooses, and is made anew if
+anyone changes rows meanwhile. On S3 that takes the conditional writes of Delta 4.5; see `warnings`.
 
 A `txnVersion` that Rollforward or Spark has set stays too, because batch ids go on rising. One that a function has set
 may come from its rows, and would make Delta skip the replay. The commit takes that back to its value at the mark.
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
@@ -22,24 +24,27 @@ from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.hadoop import Folder, in_parallel
 from pipelines.spark.java import called, items, java_causes
-from pipelines.spark.scala import option, seq, sql_class, sql_object
-from pipelines.tables.base import LATER_POINT, OTHER_IDENTITIES, OWN_STAMPS, Checked, Mark, MarkFields, not_restorable
-from pipelines.tables.delta.commit import CLUSTERING_DOMAIN, Commit
+from pipelines.spark.scala import option, seq, sql_class, sql_object, substitution
+from pipelines.tables.base import LATER_POINT, LOST_EDITS, OWN_STAMPS, Checked, Mark, MarkFields, not_restorable
+from pipelines.tables.delta.commit import CLUSTERING_DOMAIN, UNDONE_TAG, Commit, FileId
 from pipelines.tables.delta.definition import Definition, why_unreadable_as
-from pipelines.tables.delta.file_changes import Action, FileChanges
+from pipelines.tables.delta.file_changes import Action, FileChanges, actions_of
 from pipelines.tables.delta.log import (
     CATALOG_MANAGED,
     CATALOG_MANAGED_HINT,
     NOTE_SETTING,
     DeltaLog,
     features_of,
+    is_conflict,
     metadata_of,
 )
 from pipelines.tables.delta.overwrites import first_partial_overwrite
 from pipelines.tables.delta.redefinition import Conflict, History, Step, differences
-from pipelines.tables.owner import BACKFILL_NOTE, Owner, is_function_application, stamps_of
+from pipelines.tables.delta.subtraction import Inseparable, Subtraction, subtract
+from pipelines.tables.delta.writers import Obstacle, Writers, is_own
+from pipelines.tables.owner import BACKFILL_NOTE, Owner, is_function_application
 from pipelines.tables.replayed import Replayed
-from statestore.errors import InvalidInput
+from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
 from statestore.runtime.clock import now_ms
 
@@ -54,11 +59,18 @@ _CHANGE_FEED = (
     "the table's change feed gets the removed rows as deletions; after an OPTIMIZE, it also gets rows that stay, "
     "as deletions and insertions in one version"
 )
-_UNNAMED = "a commit names only its pipeline, which has a function that is not rewound"
-_UNNAMED_HINT = "rewind all its functions; a write names its query if it is made through the batch's `sparkSession`"
+_ONE_WRITER = "another writer has appended rows, and Delta writes this table's log on S3 without conditional writes"
+_ONE_WRITER_HINT = f"move to Delta 4.5 (docs/reference/sinks.md#delta-on-s3), or {LATER_POINT}"
+_REDEFINED = "another writer has appended rows since then, and the table's definition would have to go back"
+_VACUUMED = "VACUUM has deleted files of that point"
+_COMMIT_ATTEMPTS = 20
+_COMMITS_PER_READ = 256
+# How far the clock of another writer may be behind that of the query's driver.
+_SKEW_MS = 3_600_000
 _NOTHING = "no rows had to be removed"
 _LOG_CLEANED = "Delta has deleted that part of its log (delta.logRetentionDuration)"
 _READABLE = "until VACUUM or the end of delta.deletedFileRetentionDuration"
+_KEPT = f"{_READABLE}, the version before the rewind's commit still has the removed rows (VERSION AS OF)"
 _PARTIAL = (
     "its function has overwritten part of {} in version {}, and the replay merges its batches, "
     "so rows can stay that a later batch had replaced; delete those after the replay"
@@ -138,6 +150,28 @@ class DeltaRestore:
                 break
         return before
 
+    def mark_before(self, mark: Mark, owner: str) -> Mark:
+        """The mark with the version before the query's first commit since its `at_ms`, or else with the newest one."""
+        self._require_own_log(mark)
+        now = self._log.snapshot()
+        before, is_reached = int(now.version()), False
+        for version, commit in self._newest_first(before):
+            if commit is None:
+                if is_reached:
+                    break
+                raise self._rejected(_LOG_CLEANED)
+            age_ms = -1 if commit.written_ms is None else mark["at_ms"] - commit.written_ms
+            is_ours, is_reached = is_own(commit, mark, owner), is_reached or age_ms >= 0
+            if age_ms >= (0 if is_ours else _SKEW_MS):
+                break
+            if is_ours:
+                before = version - 1
+        return {**mark, "table": now.metadata().id() if before >= 0 else "", "version": before}
+
+    def _newest_first(self, newest: int) -> Iterator[tuple[int, Commit | None]]:
+        for last in range(newest, -1, -_COMMITS_PER_READ):
+            yield from reversed(list(self._log.commits(range(max(0, last - _COMMITS_PER_READ + 1), last + 1))))
+
     def collect(self, retention_s: float) -> None:
         """That is left to Delta's VACUUM."""
 
@@ -146,34 +180,39 @@ class DeltaRestore:
         transaction = self._log.transaction()
         now = transaction.snapshot()
         commits = self._commits_since(mark, now)
-        self._require_own(commits, mark, owner)
+        writers = Writers.of(commits, mark, owner)
+        self._require_none(writers.obstacle)
         self._require_removable(now)
-        returning = self._files_to_add_back(mark, commits, now, is_for_check=True)
-        redefined = self._redefinition(mark, owner, commits, now)
+        redefined = self._redefinition(mark, owner, writers, now)
+        if not writers.has_other_rows:
+            returning = self._files_to_add_back(mark, commits, now, is_for_check=True)
+        elif self._has_one_writer_store():
+            raise not_restorable(self._folder.url(), _ONE_WRITER, _ONE_WRITER_HINT)
+        else:
+            returning = self._returning(mark, self._subtraction(writers), now)
         if returning or redefined is not None:
             self._try_commit(transaction, returning, redefined)
         effect, changes_columns = "keeps today's schema and properties", False
         if redefined is not None:
             effect = f"also changes the table's definition ({'; '.join(differences(*redefined))})"
             changes_columns = redefined.before.columns != redefined.after.columns
-        text = (
-            f"rows written after the point are removed by one commit, which {effect}; "
-            f"{_READABLE}, the version before that commit still has them (VERSION AS OF)"
-        )
-        return Checked(text, redefined is not None, changes_columns, self._differences(mark, commits))
+        others = "; those that others have appended stay" * writers.has_other_rows
+        text = f"rows written after the point are removed by one commit, which {effect}{others}"
+        about = redefined is not None, changes_columns, self._differences(mark, owner, commits)
+        return Checked(text, *about, is_shared=writers.has_other_rows, lost_edits=writers.lost_edits)
 
-    def _differences(self, mark: Mark, commits: Mapping[int, Commit]) -> tuple[str, ...]:
+    def _differences(self, mark: Mark, owner: str, commits: Mapping[int, Commit]) -> tuple[str, ...]:
         if OWN_STAMPS not in mark:
             return ()
-        url, undone = without_secrets(self._folder.url()), _of_function(commits, mark)
+        url, undone = without_secrets(self._folder.url()), _of_function(commits, mark, owner)
         if not undone:
             return ()
         # The bug may be that the undone code has stopped overwriting.
         versions = range(max(0, mark["version"] - _EARLIER_COMMITS + 1), mark["version"] + 1)
         earlier = dict(self._log.commits(versions))
-        overwrites = (first_partial_overwrite(each) for each in (undone, _of_function(earlier, mark)))
+        overwrites = (first_partial_overwrite(each) for each in (undone, _of_function(earlier, mark, owner)))
         reasons = [_PARTIAL.format(url, version) for version in overwrites if version is not None][:1]
-        if Replayed.of(mark).is_other_code and _has_set_types({**earlier, **commits}, mark):
+        if Replayed.of(mark).is_other_code and _has_set_types({**earlier, **commits}, mark, owner):
             reasons.append(_CREATED.format(url))
         return tuple(reasons)
 
@@ -189,26 +228,26 @@ class DeltaRestore:
             reason = f"Delta would reject the commit: {without_secrets(cause.splitlines()[0])}"
             raise not_restorable(self._folder.url(), reason, f"change that in the table, or {LATER_POINT}") from error
 
-    def require_only_writer(self, mark: Mark, owner: str) -> None:
+    def writers_since(self, mark: Mark, owner: str) -> Writers:
         """The part of `check` that is about other writers. It runs no Spark job."""
         self._require_own_log(mark)
-        self._require_own(self._commits_since(mark, self._log.snapshot()), mark, owner)
+        return Writers.of(self._commits_since(mark, self._log.snapshot()), mark, owner)
 
-    def _require_own(self, commits: Mapping[int, Commit], mark: Mark, owner: str) -> None:
-        for version, commit in commits.items():
-            if not _is_foreign(commit, mark, owner):
-                continue
-            if OWN_STAMPS in mark and commit.note == stamps_of(owner)[1]:
-                raise not_restorable(self._folder.url(), _UNNAMED, _UNNAMED_HINT, version=version)
-            raise self._other_writer(version, commit)
+    def _require_none(self, obstacle: Obstacle | None) -> None:
+        if obstacle is not None:
+            about = {"version": obstacle.version, "operation": obstacle.operation}
+            raise not_restorable(self._folder.url(), obstacle.reason, obstacle.hint, **about)
 
-    def warnings(self) -> list[str]:
+    def _has_one_writer_store(self) -> bool:
         store = self._log.java.store()
         if store.getClass().getSimpleName() == "DelegatingLogStore":
             store = store.getDelegate(self._log.java.logPath())
         if store.getClass().getSimpleName() == "LogStoreAdaptor":
             store = store.logStoreImpl()
-        found = [_UNGUARDED] if store.getClass().getSimpleName() == _SINGLE_DRIVER_STORE else []
+        return bool(store.getClass().getSimpleName() == _SINGLE_DRIVER_STORE)
+
+    def warnings(self) -> list[str]:
+        found = [_KEPT, _UNGUARDED] if self._has_one_writer_store() else [_KEPT]
         return [*found, _CHANGE_FEED] if _is_set(self._log.snapshot(), _FEED) else found
 
     def written_folders(self) -> list[Folder]:
@@ -221,31 +260,51 @@ class DeltaRestore:
 
     def restore(self, mark: Mark, owner: str, checkpoint: str | None, rewind_id: str) -> str:
         self._require_own_log(mark)
-        note = Owner(owner).rewind_note(rewind_id)
+        for _ in range(_COMMIT_ATTEMPTS):
+            try:
+                version = self._commit_once(mark, owner, Owner(owner).rewind_note(rewind_id))
+            except SPARK_ERRORS as error:
+                if not is_conflict(error):
+                    raise
+            else:
+                if version is None:
+                    return _NOTHING
+                return f"{_READABLE}, the removed rows can be read with VERSION AS OF {version - 1}"
+        hint = "pause its compaction, and repeat the command"
+        raise Unavailable("other writers keep changing the table", sink=without_secrets(self._folder.url()), hint=hint)
+
+    def _commit_once(self, mark: Mark, owner: str, note: str) -> int | None:
+        """The version of the commit with this note; None if none is needed."""
         transaction = self._log.transaction()
-        transaction.readWholeTable()
         now = transaction.snapshot()
         commits = self._commits_since(mark, now)
-        version = next((number for number, commit in commits.items() if commit.note == note), None)
-        if version is None:
-            changes = [commit for commit in commits.values() if commit.changes_rows or commit.restored is not None]
-            actions = self._lowered_versions(mark, commits)
-            spared = self._foreign_appends(mark, owner, commits)
-            if changes:
-                self._require_removable(now)
-                actions += self._actions(mark, commits, now, spared=spared)
-            if (redefined := self._redefinition(mark, owner, commits, now)) is not None and spared:
-                # Their files have the definition that is undone.
-                self._require_own(commits, mark, owner)
-            actions += _redefine(transaction, redefined)
+        if (made := next((version for version, each in commits.items() if each.note == note), None)) is not None:
+            return made
+        writers = Writers.of(commits, mark, owner)
+        self._require_none(writers.late_obstacle(mark.get(LOST_EDITS, ())))
+        changes = [commit for commit in commits.values() if commit.changes_rows or commit.restored is not None]
+        actions, tags = self._lowered_versions(mark, commits), {}
+        if changes:
+            self._require_removable(now)
+        if writers.has_other_rows:
+            # Without reading the table, the commit conflicts with no append.
+            undone = sorted([*writers.own, *writers.edits])
+            actions += self._subtracting(mark, writers, now)
+            needs_commit, tags = bool(undone), {UNDONE_TAG: json.dumps(undone)}
+        else:
+            transaction.readWholeTable()
+            actions += self._returning_to_mark(mark, commits, now) if changes else []
             # Even a commit without actions tells the table's readers which versions to pass over.
-            if not actions and redefined is None and (not changes or changes[-1].restored == mark["version"]):
-                return _NOTHING
-            reach("sink.before-restore")
-            with _setting(NOTE_SETTING, note), _setting(_PARTITION_CHECK, "false"):
-                version = transaction.commit(seq(actions), _operation(mark["version"]))
-            reach("sink.restored")
-        return f"{_READABLE}, the removed rows can be read with VERSION AS OF {version - 1}"
+            needs_commit = bool(changes) and changes[-1].restored != mark["version"]
+        redefined = self._redefinition(mark, owner, writers, now)
+        actions += _redefine(transaction, redefined)
+        if not (actions or needs_commit) and redefined is None:
+            return None
+        reach("sink.before-restore")
+        with _setting(NOTE_SETTING, note), _setting(_PARTITION_CHECK, "false"):
+            version = transaction.commit(seq(actions), _operation(mark["version"]), substitution(tags))
+        reach("sink.restored")
+        return int(version)
 
     def _require_own_log(self, mark: Mark) -> None:
         if mark.get(_IS_CATALOG_MANAGED) or self._log.is_catalog_managed():
@@ -266,23 +325,13 @@ class DeltaRestore:
             commits[version] = commit
         return commits
 
-    def _foreign_appends(self, mark: Mark, owner: str, commits: Mapping[int, Commit]) -> set[str]:
-        """The files that others have appended after the check. They stay, so that a begun rewind can be finished."""
-        files: set[str] = set()
-        for version, commit in commits.items():
-            is_foreign = _is_foreign(commit, mark, owner)
-            if commit.removed & files or (is_foreign and commit.removed):
-                raise self._other_writer(version, commit)
-            if is_foreign:
-                files |= commit.added
-        return files
-
     def _require_removable(self, now: Any) -> None:
         if _is_set(now, "delta.appendOnly"):
             raise self._rejected("its property delta.appendOnly forbids removing rows")
 
-    def _redefinition(self, mark: Mark, owner: str, commits: Mapping[int, Commit], now: Any) -> _Redefinition | None:
+    def _redefinition(self, mark: Mark, owner: str, writers: Writers, now: Any) -> _Redefinition | None:
         """None if today's definition stays. Raises `InvalidInput` if none fits both the mark's files and others' changes."""
+        commits = writers.commits
         if not any(commit.changes_rows or commit.is_query_definition for commit in commits.values()):
             return None
         if not any(commit.changes_definition for commit in commits.values()):
@@ -295,6 +344,9 @@ class DeltaRestore:
             raise not_restorable(self._folder.url(), conflict.reason, conflict.hint) from None
         if restored == history.now:
             return None
+        if writers.has_other_rows:
+            # Their files have the definition that would be undone.
+            raise self._rejected(_REDEFINED)
         if (then := self._marked_snapshot(mark)) is not None:
             self._require_features(then, now)
         loses_column = why_unreadable_as(history.now.columns, restored.columns, allows_widening=False)
@@ -309,13 +361,13 @@ class DeltaRestore:
         steps = []
         # The earlier code's `INSERT *` or `union` would fail on a column, however that was added.
         only_appends = OWN_STAMPS not in mark or not any(
-            _replaces_rows(each) for each in _of_function(commits, mark).values()
+            _replaces_rows(each) for each in _of_function(commits, mark, owner).values()
         )
         for commit in (each for each in commits.values() if each.changes_definition):
             clustering = latest.clustering if commit.clustering is None else commit.clustering
             latest = latest if commit.metadata is None else Definition.parse(commit.metadata)
             latest = replace(latest, clustering=clustering)
-            steps.append(Step(latest, _is_own(commit, mark, owner), only_appends and not _replaces_rows(commit)))
+            steps.append(Step(latest, is_own(commit, mark, owner), only_appends and not _replaces_rows(commit)))
         return History(steps[0].after, steps[1:], is_new=steps[0].is_own) if then is None else History(first, steps)
 
     def _require_features(self, then: Any, now: Any) -> None:
@@ -326,7 +378,7 @@ class DeltaRestore:
                 f"the table has gained the feature {gained[0]}, which its files of that time may not fit"
             )
 
-    def _actions(self, mark: Mark, commits: Mapping[int, Commit], now: Any, *, spared: set[str]) -> list[Any]:
+    def _returning_to_mark(self, mark: Mark, commits: Mapping[int, Commit], now: Any) -> list[Any]:
         then = self._marked_snapshot(mark)
         changes = FileChanges.of(self._log, commits)
         if changes is not None and changes.net is not None and _add_up(then, *changes.net, now):
@@ -335,16 +387,41 @@ class DeltaRestore:
             returning = self._files_to_add_back(mark, commits, now) if removed else []
         else:
             surplus, returning = self._files_of(now, without=then), self._files_to_add_back(mark, commits, now)
-        return [
-            *(file.removeWithTimestamp(now_ms(), True) for file in surplus if file.path() not in spared),
-            *returning,
-        ]
+        return [*(file.removeWithTimestamp(now_ms(), True) for file in surplus), *returning]
+
+    def _subtraction(self, writers: Writers) -> Subtraction:
+        try:
+            return subtract(writers.commits, {*writers.own, *writers.edits})
+        except Inseparable as found:
+            raise self._rejected("another writer has changed the rows to remove", version=found.version) from None
+
+    def _subtracting(self, mark: Mark, writers: Writers, now: Any) -> list[Any]:
+        subtraction = self._subtraction(writers)
+        surplus = (file.removeWithTimestamp(now_ms(), True) for file in self._as_added(subtraction.surplus))
+        return [*surplus, *self._returning(mark, subtraction, now)]
+
+    def _returning(self, mark: Mark, subtraction: Subtraction, now: Any) -> list[Any]:
+        """The files that a subtraction adds back. Raises if they cannot return."""
+        files = self._as_added({file: at for file, at in subtraction.returning.items() if at is not None})
+        if older := [file.path for file, at in subtraction.returning.items() if at is None]:
+            files += self._files_of(self._marked_snapshot(mark), without=None, among=older)
+        if len(files) != len(subtraction.returning):
+            raise self._rejected(_LOG_CLEANED)
+        self._require_returnable(files, self._marked_snapshot(mark) if files else None, now)
+        return files
+
+    def _as_added(self, versions: Mapping[FileId, int]) -> list[Any]:
+        """The `AddFile` action of each file in its version."""
+        found = actions_of(self._log, "add", {file.path: version for file, version in versions.items()})
+        if found is None:
+            raise self._rejected(_LOG_CLEANED)
+        return [_action({"add": {**each, "dataChange": True}}) for each in found.values()]
 
     def _lowered_versions(self, mark: Mark, commits: Mapping[int, Commit]) -> list[Any]:
         """The `txn` actions that take back the versions which a function has set itself."""
         if OWN_STAMPS not in mark:
             return []
-        stamped = (commit for commit in commits.values() if commit.note in mark[OWN_STAMPS])
+        stamped = (commit for commit in commits.values() if commit.stamp in mark[OWN_STAMPS])
         applications = {each for commit in stamped for each in commit.applications if not is_function_application(each)}
         then, actions = self._marked_snapshot(mark) if applications else None, []
         for application in sorted(applications):
@@ -379,14 +456,17 @@ class DeltaRestore:
         changes = FileChanges.of(self._log, commits) if is_for_check else None
         old = None if changes is None else changes.old_as_added()
         files = self._files_of(then, without=now) if old is None else [_action({"add": each}) for each in old]
-        if files:
+        self._require_returnable(files, then, now)
+        return files
+
+    def _require_returnable(self, files: list[Any], then: Any, now: Any) -> None:
+        if files and then is not None:
             self._require_features(then, now)
         if not _is_set(now, _VECTORS) and any(file.deletionVector() is not None for file in files):
             reason = "its files of that time have deletion vectors, which it no longer allows"
             raise not_restorable(self._folder.url(), reason, f"set its property {_VECTORS} to true for the rewind")
         if not all(in_parallel(self._is_stored, files)):
-            raise self._rejected("VACUUM has deleted files of that point")
-        return files
+            raise self._rejected(_VACUUMED)
 
     def _is_stored(self, file: Any) -> bool:
         paths = [file.absolutePath(self._log.java)]
@@ -395,10 +475,15 @@ class DeltaRestore:
         # A shallow clone has files in another table's folder.
         return all(Folder(self._session, path.toString(), self._folder.options).exists("") for path in paths)
 
-    def _files_of(self, snapshot: Any, *, without: Any) -> list[Any]:
-        """The `AddFile` actions of a snapshot that the snapshot `without` lacks, or has with other deleted rows."""
+    def _files_of(self, snapshot: Any, *, without: Any, among: Sequence[str] = ()) -> list[Any]:
+        """The `AddFile` actions of a snapshot that the snapshot `without` lacks, or has with other deleted rows.
+
+        among: only those with these paths, if any are given.
+        """
         typed = snapshot.allFiles()
         files = DataFrame(typed.toDF(), self._session)
+        if among:
+            files = files.where(F.array_contains(F.split(F.lit("\n".join(among)), "\n"), F.col("path")))
         if without is not None:
             vector = (f"deletionVector.{name}" for name in ("storageType", "pathOrInlineDv", "offset"))
             key = F.concat_ws("\n", "path", *vector)
@@ -406,9 +491,6 @@ class DeltaRestore:
             files = files.join(others, key == F.col("other"), "left_anti")
         changed = files.withColumn("dataChange", F.lit(True))
         return list(getattr(changed._jdf, "as")(typed.encoder()).collectAsList())
-
-    def _other_writer(self, version: int, commit: Commit) -> InvalidInput:
-        return self._rejected("another writer has changed rows since then", version=version, operation=commit.operation)
 
     def _rejected(self, reason: str, **fields: object) -> InvalidInput:
         return not_restorable(self._folder.url(), reason, **fields)
@@ -465,26 +547,24 @@ def _definition_of(snapshot: Any) -> Definition:
     return Definition.parse(metadata_of(snapshot), clustering)
 
 
-def _of_function(commits: Mapping[int, Commit | None], mark: Mark) -> dict[int, Commit]:
+def _of_function(commits: Mapping[int, Commit | None], mark: Mark, owner: str) -> dict[int, Commit]:
     """Those with which the function has changed rows."""
     found = {version: commit for version, commit in commits.items() if commit is not None and commit.changes_rows}
     return {
         version: commit
         for version, commit in found.items()
-        if commit.restored is None
-        and not commit.note.startswith(BACKFILL_NOTE)
-        and (version > mark["version"] or commit.note in mark[OWN_STAMPS])
+        if commit.restored is None and not commit.note.startswith(BACKFILL_NOTE) and is_own(commit, mark, owner)
     }
 
 
-def _has_set_types(commits: Mapping[int, Commit | None], mark: Mark) -> bool:
+def _has_set_types(commits: Mapping[int, Commit | None], mark: Mark, owner: str) -> bool:
     """Whether the function has created the table, which has no rows at the mark, and may cast what it writes there.
 
     Delta rejects an append of other types, but a MERGE or an UPDATE casts them.
     """
-    if (creation := commits.get(0)) is None or creation.note not in mark[OWN_STAMPS]:
+    if (creation := commits.get(0)) is None or creation.stamp not in mark[OWN_STAMPS]:
         return False
-    written = _of_function(commits, mark)
+    written = _of_function(commits, mark, owner)
     if any(commit.rows != 0 for version, commit in written.items() if version <= mark["version"]):
         return False
     return any(commit.parameters.get("mode") != "Append" for commit in (creation, *written.values()))
@@ -493,16 +573,6 @@ def _has_set_types(commits: Mapping[int, Commit | None], mark: Mark) -> bool:
 def _replaces_rows(commit: Commit) -> bool:
     is_rewritten = commit.changes_rows and bool(commit.removed)
     return is_rewritten or commit.operation == "MERGE" or commit.parameters.get("mode") == "Overwrite"
-
-
-def _is_foreign(commit: Commit, mark: Mark, owner: str) -> bool:
-    """Whether the commit changes rows, and is not the query's."""
-    return commit.changes_rows and not _is_own(commit, mark, owner)
-
-
-def _is_own(commit: Commit, mark: Mark, owner: str) -> bool:
-    query = Owner(owner, (mark["identity"], *mark.get(OTHER_IDENTITIES, ())), stamps=mark.get(OWN_STAMPS, ()))
-    return query.wrote(commit.applications, commit.note)
 
 
 def _is_set(snapshot: Any, name: str) -> bool:

@@ -6,7 +6,7 @@ Below `<folder>/_rollforward/<identity>-<write>/`, in version 3 of this layout:
     2 let Spark write to the folder `<batch>.<attempt>`
     3 write `<batch>.<attempt>.manifest`: JSON with the fingerprint, and each file's size and modification time
     4 commit: rename the empty file to `<batch>.<attempt>.committed`
-    5 move the files to their places one by one, and delete what earlier batches and attempts left
+    5 record the files (`appended.py`), move them to their places one by one, and delete what earlier batches and attempts left
 
 A replay that skips the append repeats step 5. On S3 a move is a copy and a delete, and either is atomic.
 
@@ -28,6 +28,7 @@ from pyspark.sql.types import StringType, StructType
 from pipelines.spark.hadoop import OWN_FOLDER, Folder, glob_escaped
 from pipelines.tables.arrow.support import why_spark_writes
 from pipelines.tables.batch import SinkFailed
+from pipelines.tables.files.appended import AppendedFiles
 from pipelines.tables.ledger import holds_batch
 from pipelines.tables.write_terms import EXACTLY_ONCE, Guarantee
 from pipelines.tables.writer import Writer
@@ -136,8 +137,11 @@ class FilesTarget(FrameTarget):
     def finish(self, committed: Committed) -> None:
         folder, work = self._folder, self._work(committed.write_id)
         staged = self._staged(committed.write_id, committed.token)
+        names = sorted(folder.files(staged), key=lambda name: name == _SUCCESS)
+        if data := [name for name in names if name != _SUCCESS]:
+            AppendedFiles(folder, self.call.owner).record(staged, data)
         # Names hold the id of Spark's job, so one that exists is a copy of the same file.
-        for name in sorted(folder.files(staged), key=lambda name: name == _SUCCESS):
+        for name in names:
             if not folder.exists(name):
                 folder.move(f"{staged}/{name}", name)
                 reach("write.in-publish")

@@ -10,6 +10,7 @@ from pipelines.tables.base import ArrowCommits, Restorable, Table
 from pipelines.tables.batch import Delivery
 from pipelines.tables.catalog import holds_files, written_folder
 from pipelines.tables.files.append import FilesTarget
+from pipelines.tables.files.appended import AppendedFiles
 from pipelines.tables.files.arrow_commits import FileAppends
 from pipelines.tables.files.exchange import LOG, SinkLog
 from pipelines.tables.files.log import FileLog
@@ -88,3 +89,10 @@ class FileTable(Table):
 
     def restorable(self) -> Restorable:
         return FileRestore(self.session, written_folder(self.session, self.spec))
+
+
+class AppendedFolder(Table):
+    """A folder as the target of the function of the query that its option `owner` names."""
+
+    def restorable(self) -> Restorable:
+        return AppendedFiles(Folder(self.session, self.path), self.spec.option("owner"))

@@ -78,9 +78,10 @@ def rewind_culprits(lake, history):
     """Rewind the pipeline, or if that is rejected, only the queries with the bug. Returns whether they are rewound."""
     if history.is_stopped:
         lake.stop()
+    promises = tuple(map(lake.promise, history.promised))
     for names in ((), history.culprits):
         request, reasons = (
-            Request(before_revision=2, reverts=history.reverts, queries=names),
+            Request(before_revision=2, reverts=history.reverts, queries=names, writes=promises),
             history.against_rewind(names),
         )
         if not reasons and any(history.queries[each].needs_downstream for each in history.culprits):
@@ -133,6 +134,8 @@ def test_a_generated_repair_is_exact_or_rejected(started, seed):
         lake.add_shops(CHANGING, {"d": "south"})
     for records in history.rounds[2:4]:
         lake.process(records)
+        for name in history.shared:
+            lake.share(name)
     assert all(lake.definition(name) != before for name, before in definitions.items())
     assert all(lake.rows(name) != lake.right_rows(name) for name in history.culprits if name not in definitions)
 

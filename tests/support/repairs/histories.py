@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from tests.support.repairs.shapes import (
     ADD,
     ADDS_COLUMN,
+    APPEND,
     BACKFILL,
     DELTA,
     DROPS,
@@ -20,7 +21,7 @@ from tests.support.repairs.shapes import (
     Record,
 )
 
-USUAL_SEEDS, NIGHTLY_SEEDS = "1419", "364,512,688,695,769,824,904,919,1387,1529,3615,4758,6142"
+USUAL_SEEDS, NIGHTLY_SEEDS = "1419", "62,364,512,688,695,769,824,904,919,1387,1529,3615,4758,6142"
 # 2026-03-01T00:00 UTC. Hours are counted from here.
 START_S = 1_772_323_200
 # After the good rounds, a watermark has closed the first of these hours, and not the second, which is complete.
@@ -37,6 +38,8 @@ class History:
     is_stopped: the pipeline is stopped before a rewind.
     redefinitions: what that revision also does to the definitions of some culprits' tables, as pairs.
     linked: the readers that name their source through a symbolic link.
+    shared: the culprits to whose tables another program appends during the incident. Someone then compacts them.
+    promised: the culprits whose tables only the rewind declares.
     """
 
     shapes: tuple[str, ...]
@@ -49,11 +52,16 @@ class History:
     rounds: tuple[tuple[Record, ...], ...] = field(repr=False)
     redefinitions: tuple[tuple[str, str], ...] = ()
     linked: tuple[str, ...] = ()
+    shared: tuple[str, ...] = ()
+    promised: tuple[str, ...] = ()
 
     @property
     def queries(self):
         queries = (query for shape in self.shapes for query in SHAPES[shape])
-        return {each.name: replace(each, is_linked=each.name in self.linked) for each in queries}
+        return {
+            each.name: replace(each, is_linked=each.name in self.linked, is_declared=each.name not in self.promised)
+            for each in queries
+        }
 
     @property
     def is_rewound(self):
@@ -123,7 +131,21 @@ def _with_tables_varied(history, draw):
     able = (queries[name] for name in history.culprits if name not in spared and queries[name].sink in choices)
     redefinitions = tuple((each.name, draw.choice(choices[each.sink])) for each in able if draw.random() < 0.8)
     linked = tuple(name for name, each in queries.items() if not each.topic and draw.random() < 0.6)
-    return replace(history, redefinitions=redefinitions, linked=linked)
+    return _with_other_writers(replace(history, redefinitions=redefinitions, linked=linked), draw)
+
+
+def _with_other_writers(history, draw):
+    """Others' rows can stay in a table that is only appended to, and has no reader."""
+    queries = history.queries
+    spared = {
+        *(each.upstream for each in queries.values()),
+        *(history.backfilled or ())[:1],
+        *dict(history.redefinitions),
+    }
+    appending = (name for name in history.culprits if name not in spared and queries[name].sink in (APPEND, DELTA))
+    functions = (name for name in history.culprits if queries[name].sink in (APPEND, ADD))
+    shared, promised = (tuple(name for name in each if draw.random() < 0.7) for each in (appending, functions))
+    return replace(history, shared=shared, promised=promised)
 
 
 def rounds_of(draw):

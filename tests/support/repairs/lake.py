@@ -53,7 +53,7 @@ class Lake:
         self._drivers, self._registry = scripts.drivers, scripts.registry
         self._session, self._settings, self._folder = session, settings, folder
         self._producer = Producer({"bootstrap.servers": settings.bootstrap_servers})
-        self._rounds = 0
+        self._rounds, self._others = 0, {}
         self._topics = {each.topic for each in queries if each.topic}
         layouts = {f"{name}-{each}": (1 if each == SINGLE else _PARTITIONS, {}) for each in self._topics}
         Admin(settings.kafka_config()).create_all(layouts)
@@ -109,7 +109,8 @@ class Lake:
         file = self._folder / f"{pipeline}.py"
         file.write_text(script_of(queries, bugs, redefinitions, **constants))
         idempotent = tuple(f"{each.name}=ts,shop" for each in queries if each.sink in (DATABASE, UPSERT))
-        tables = {each.name: (str(self._table(each.name)),) for each in queries if each.sink in FUNCTIONS}
+        declared = (each.name for each in queries if each.sink in FUNCTIONS and each.is_declared)
+        tables = {name: (str(self._table(name)),) for name in declared}
         request = Request(pipeline, file, replaces=replaces, idempotent=idempotent, written_tables=tables)
         deploy_script(request, self._settings, self._registry)
 
@@ -123,6 +124,18 @@ class Lake:
         values = ", ".join(map(repr, regions.items()))
         rows = self._session.sql(f"SELECT * FROM VALUES {values} AS shops(shop, region)")
         rows.coalesce(1).write.format("delta").mode("append").save(str(self._table(table)))
+
+    def share(self, table):
+        """Append a row as another program, and compact the table."""
+        rows = self._others.setdefault(table, [])
+        rows.append((len(rows), "other", 1))
+        name = f"delta.`{self._table(table)}`"
+        self._session.sql(f"INSERT INTO {name} VALUES (timestamp_seconds({rows[-1][0]}), 'other', 1)")
+        self._session.sql(f"OPTIMIZE {name}")
+
+    def promise(self, query):
+        """The value of `--writes` for a function."""
+        return f"{query}={self._table(query)}"
 
     def process(self, records):
         """Send a round of records, and wait until all sinks have their results."""
@@ -207,7 +220,7 @@ class Lake:
 
     def right_rows(self, name):
         """The query's rows in a run without the incident."""
-        return sorted(map(tuple, self.queries[name].model(self.records)))
+        return sorted([*map(tuple, self.queries[name].model(self.records)), *self._others.get(name, ())])
 
     def require_right(self, names):
         for name in names:

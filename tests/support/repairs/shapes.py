@@ -80,6 +80,7 @@ class Query:
     is_placed_on_engine: although it has no state, as release 0.4 did.
     needs_downstream: a rewind of it without `--downstream` must be rejected, if a bug has written rows since the point.
     is_linked: it reads `upstream` through a symbolic link.
+    is_declared: if it has a function, the deploy declares its table.
     """
 
     name: str
@@ -99,6 +100,7 @@ class Query:
     is_in_other_pipeline: bool = False
     needs_downstream: bool = False
     is_linked: bool = False
+    is_declared: bool = True
 
 
 _WATERMARK = f'.withWatermark("ts", "{DELAY_S} seconds")'

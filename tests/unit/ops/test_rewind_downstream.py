@@ -41,12 +41,12 @@ def test_a_malformed_declaration_is_rejected_without_its_secret(given):
 def test_the_advice_is_a_line_for_the_shell_or_names_what_cannot_be_declared():
     targets = {
         "done": Targets(["/x"], [["/x", True]]),
-        "q": Targets(["/a"], [["/b c", True]]),
-        "sums": Targets([], [["/b", True], ["jdbc sums", False]]),
+        "q": Targets(["file:///a"], [["file:///b c", True]]),
+        "sums": Targets([], [["file:///b", True], ["jdbc sums", False]]),
     }
-    assert "" == writes_advice("done", targets)
-    assert "`--replace --writes done=/x --writes 'q=/a,/b c'`" in writes_advice("q", targets)
-    assert "because of writes to jdbc sums. Only" in writes_advice("sums", targets)
+    assert "" == writes_advice("done", targets["done"])
+    assert "a rewind needs `--writes 'q=file:///a,file:///b c'`" in writes_advice("q", targets["q"])
+    assert "because of writes to jdbc sums. Only" in writes_advice("sums", targets["sums"])
 
 
 class Metastore(Memory):

@@ -9,6 +9,7 @@ from ops.undo.outlook import script_outlooks
 from pipelines.config.settings import Settings
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import definition_of
+from pipelines.metastore.standing_warnings import StandingWarnings
 from pipelines.plan.refs import TableRef
 from pipelines.plan.replay import Cause, ReplayVerdict
 from pipelines.scripts.deployment.definition import SPARK, Inspection, QueryRecord, Script
@@ -32,10 +33,11 @@ def pipeline(name, *queries, state="stopped"):
     return definition_of(name, {**empty_body(), "script": script.to_json()}, {"state": state})
 
 
-def outlook(*queries, others=(), idempotent=(), unsafe=None, **settings):
+def outlook(*queries, others=(), idempotent=(), unsafe=None, before=None, **settings):
     script = Script("job.py", "", queries=queries, idempotent=idempotent)
     found = Inspection(script, (), b"", {}, (), unsafe_functions=unsafe or {})
-    return script_outlooks(Settings(**settings), SimpleNamespace(pipelines=lambda: others), "shop", found)["q"]
+    registry = SimpleNamespace(pipelines=lambda: others, engine=None)
+    return script_outlooks(Settings(**settings), registry, "shop", found, before)["q"]
 
 
 @pytest.mark.parametrize(
@@ -67,6 +69,30 @@ def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
     assert "needs --allow-repeats, because its function appends its rows" == unsafe.describe()
 
 
+@pytest.mark.parametrize(
+    ("declared", "seen", "cell", "reason"),
+    [
+        ((), (LAKE,), "needs --writes", f"--writes q={LAKE}, because"),
+        (
+            (LAKE,),
+            ("file:///b",),
+            "needs --writes",
+            f"--writes q={LAKE},file:///b, because its function writes file:///b",
+        ),
+        ((LAKE,), ("jdbc sums",), "not possible", "jdbc sums, which --writes cannot declare"),
+        ((LAKE,), ("unknown command Drop",), "needs --allow-repeats", "runs the unknown command Drop"),
+        ((LAKE,), ("file:///log from the script's own thread",), "removes the rows", ""),
+        ((), (LAKE, "jdbc sums"), "needs --allow-repeats", ""),
+    ],
+)
+def test_the_column_follows_what_the_function_was_seen_to_write(monkeypatch, declared, seen, cell, reason):
+    monkeypatch.setattr(StandingWarnings, "of", lambda *_: [])
+    record = function(declared_tables=declared)
+    before = pipeline("shop", replace(record, seen_targets=tuple((each, True) for each in seen)))
+    found = outlook(record, before=before)
+    assert cell == found.cell and reason in found.describe()
+
+
 def test_the_queries_of_other_pipelines_count():
     reader, joiner = query("r", sources=(("table", LAKE),)), query("j", joins=(TableRef(f"{LAKE}/day=1"),))
     read = outlook(query(), others=[pipeline("silver", reader)])
@@ -76,7 +102,13 @@ def test_the_queries_of_other_pipelines_count():
     assert "needs --downstream and --allow-differences" == mirrored.cell
     stuck = replace(reader, rewind_obstacle="it has a continuous trigger")
     assert "silver.r cannot be rewound" in outlook(query(), others=[pipeline("silver", stuck)]).obstacle
-    assert "its sink is also written by shop.w" == outlook(query(), query("w", outputs=(LAKE,))).obstacle
+    shared = query("w", outputs=(LAKE,))
+    assert (
+        f"removes the rows; is rejected unless both it and shop.w only append to {LAKE}"
+        == outlook(query(), shared).describe()
+    )
+    assert "its sink has a reader, and is also written by shop.w" == outlook(query(), shared, reader).obstacle
+    assert "needs --downstream and --allow-repeats" == outlook(query(), mirror).cell
     assert ["--allow-differences gold.j"] == outlook(query(), others=[pipeline("gold", joiner)]).to_json()["needs"]
 
 

@@ -12,7 +12,6 @@ from pipelines.tables.arrow.support import why_spark_writes
 from pipelines.tables.delta.log import NOTE_SETTING
 from pipelines.tables.owner import stamps_of
 from pipelines.tables.writer import Writer
-from pipelines.undo.queries import queries_of
 from statestore import failpoints
 from statestore.errors import InvalidInput
 from statestore.runtime.clock import now_ms
@@ -91,15 +90,15 @@ def test_a_forgotten_table_is_shown_and_rejects_the_rewind_until_it_is_declared(
     assert f"--writes save=file://{lake.path('rows')},{totals}`" in advice
     rejected(lake, job, "a target that is not declared", at_ms=now_ms())
 
-    # The point that this revision has begun from gets the missing mark, and the one before it does not.
     job.replace(factor=100, written_tables=lake.declared({"save": "rows totals"}))
     job.send("2")
     job.run()
     assert [] == job.warnings
-    assert [] == job.preview(before_revision=2).repeats
-    start = queries_of(job.settings, job.registry, job.row)["save"].points[0]
-    plan = job.preview(at_ms=start.at_ms)
-    assert ["save"] == plan.repeats and f"Table {totals}: the point has no mark" in "\n".join(plan.lines())
+    # The declaration also holds for the points before it.
+    job.replace(factor=1)
+    job.rewind(before_revision=1)
+    job.run()
+    assert [1, 2] == lake.rows("rows") == lake.rows("totals")
 
 
 def test_the_stamp_leaves_the_arrow_writer_on_and_a_note_of_the_script_does_not(lake):
@@ -111,11 +110,15 @@ def test_the_stamp_leaves_the_arrow_writer_on_and_a_note_of_the_script_does_not(
 
 
 def test_a_deploy_rejects_what_cannot_be_declared(lake):
-    lake.session.range(1).write.parquet(lake.path("files"))
+    (lake.folder / "files" / "_spark_metadata").mkdir(parents=True)
+    lake.session.range(1).write.parquet(lake.path("files"), "append")
     job = lake.deploy("sales", save=calling(print), plain=lambda job: job.to(job.numbers(), "rows"))
     for name in job.queries:
         job.register(name)
-    for name, table, reason in (("save", "files", "no Delta log"), ("plain", "rows", "without a foreachBatch")):
+    for name, table, reason in (
+        ("save", "files", "a streaming query's file sink"),
+        ("plain", "rows", "without a foreachBatch"),
+    ):
         script = Script("job.py", "", written_tables=lake.declared({name: table}))
         with pytest.raises(InvalidInput, match=reason):
             require_declarable(lake.session, script, job.record(name), [])

@@ -157,9 +157,7 @@ def test_a_change_that_is_not_the_functions_rejects_the_rewind(lake, writer):
     then = now_ms()
     if writer == "another query":
         job.run("other")
-        rejected(lake, job, "another query writes a declared table", at_ms=then, queries=["save"])
-        job.run("save")
-        assert f"{job.name}.other writes it too" in job.warnings[0]
+        rejected(lake, job, "names only its pipeline", at_ms=then, queries=["save"])
         return
     if writer == "the script, between runs":
         job.session.sql(f"INSERT INTO {lake.sql_name('totals')} VALUES (7, 7)")
@@ -171,8 +169,11 @@ def test_a_change_that_is_not_the_functions_rejects_the_rewind(lake, writer):
             lake.session.sql(f"DELETE FROM {lake.sql_name('totals')}")
         job.send("2")
         query.processAllAvailable()
-    assert "another writer has changed rows" in job.warnings[0]
-    rejected(lake, job, "another writer has changed rows", at_ms=then)
+    reason = {"another job": "--allow-lost-edits", "own note": "without Rollforward's stamp"}.get(
+        writer, "another writer has appended rows"
+    )
+    assert reason in "".join(job.warnings)
+    rejected(lake, job, reason, at_ms=then)
 
 
 def test_a_write_of_the_scripts_own_thread_during_a_call_rejects_the_rewind(lake):
