@@ -5,7 +5,6 @@ from dataclasses import dataclass, field, replace
 from itertools import starmap
 from typing import Any
 
-from ops.undo.stale_keys import keeps_keys
 from pipelines.admin.past_commit import why_not_rewritable
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
@@ -18,9 +17,8 @@ from pipelines.plan.sql_plan import SqlPlan, sql_plan_of
 from pipelines.plan.sql_replay import sql_verdict
 from pipelines.plan.targets import is_declarable
 from pipelines.scripts.deployment.declared_tables import WRITES, Targets, writes_option
-from pipelines.scripts.deployment.definition import Inspection, QueryRecord, Script
+from pipelines.scripts.deployment.definition import Inspection, QueryRecord
 from pipelines.scripts.deployment.lineage import (
-    downstream_readers,
     other_writers,
     records_of,
     spark_readers,
@@ -30,19 +28,18 @@ from pipelines.scripts.deployment.lineage import (
 from pipelines.tables.formats import DELTA, format_named
 from pipelines.undo.differences import against_every_rewind, cut_back_tables, keeps_rows, of_joiners
 from pipelines.undo.points import KEEPS_NO_CHECKPOINT
+from pipelines.undo.reader_needs import DIFFERENCES, DOWNSTREAM, REPEATS, downstream_needs
 from pipelines.undo.readers import why_not_taken
 from pipelines.undo.sink_plan import Effect, SinkPlan, plain_sink_plan, sql_sink_plan
 from pipelines.undo.sql_sinks import sql_copies
 from statestore.kafka.admin import Admin
 
-REPEATS, DIFFERENCES, DOWNSTREAM = "--allow-repeats", "--allow-differences", "--downstream"
 _EFFECTS = {
     Effect.REMOVED: "removes the rows",
     Effect.CORRECTED: "corrects the rows",
     Effect.RESENT: "sends rows again",
 }
 _STAY = "its sink keeps the rows of the first pass"
-_MIRRORS = "that query's sink keeps the keys of undone rows"
 
 
 @dataclass(frozen=True)
@@ -172,28 +169,12 @@ def _of_script(
     if not readers or outlook.effect is None:
         return replace(outlook, limits=tuple(limits))
     names = ", ".join(dict.fromkeys(each.name for each, _ in readers))
-    needs = {DOWNSTREAM: f"its sink is the source of {names}", **dict(_downstream_needs(rows, record)), **outlook.needs}
+    needs = {
+        DOWNSTREAM: f"its sink is the source of {names}",
+        **dict(downstream_needs(rows, record.outputs)),
+        **outlook.needs,
+    }
     return replace(outlook, needs=needs, limits=tuple(limits))
-
-
-def _downstream_needs(rows: Sequence[PipelineDefinition], record: QueryRecord) -> Iterator[tuple[str, str]]:
-    """The options that the queries downstream need, with their reasons. A reader of a table runs on Spark."""
-    by_name = {row.name: row for row in rows}
-    for each in downstream_readers(rows, record.outputs):
-        row, reader = by_name[each.pipeline], each.record
-        sink = plain_sink_plan(Script.from_json(row.script or {}), reader, (), is_safe=True)
-        seen = Targets(reader.declared_tables, reader.seen_targets).undeclared
-        if seen and all(map(is_declarable, seen)) and (reader.declared_tables or sink.needs_allow_repeats):
-            yield writes_option(each.name, [*reader.declared_tables, *seen]), "that function has undeclared tables"
-        elif not (reader.declared_tables or reader.verdict is None or reader.verdict.can_remove_rows):
-            if keeps_keys(reader, sink):
-                yield f"{DIFFERENCES} {each.name}", _MIRRORS
-            if sink.needs_allow_repeats:
-                yield REPEATS, f"the sink of {each.name} keeps the rows of the first pass"
-            if keeps_rows(row, reader.name, sink):
-                continue
-        if reader.verdict is not None and (reasons := against_every_rewind(reader.verdict)):
-            yield f"{DIFFERENCES} {each.name}", "; and ".join(reasons)
 
 
 def _of_sql(settings: Settings, rows: Sequence[PipelineDefinition], name: str, plan: SqlPlan) -> Outlook:

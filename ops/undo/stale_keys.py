@@ -11,10 +11,9 @@ from pipelines.metastore.registry import PipelineDefinition
 from pipelines.metastore.revisions import Revision, key_shapes_of
 from pipelines.plan.key_shape import KeyShape
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
-from pipelines.tables.formats import format_named
 from pipelines.undo.calls import Question
 from pipelines.undo.query_plan import Difference
-from pipelines.undo.sink_plan import Effect, SinkPlan
+from pipelines.undo.sink_plan import keeps_keys
 from statestore.errors import RollforwardError
 from statestore.snapshots.points import REPLACEMENT, STOP, PointEntry, RestorePoint
 
@@ -36,12 +35,6 @@ def note_stale_keys(member: Member, scripts: Scripts) -> None:
         reasons.append(_MIRRORS.format(", ".join(member.reader.tables)))
     added = (Difference(query.full_name, reason) for reason in reasons)
     member.plan = replace(plan, differences=(*plan.differences, *added))
-
-
-def keeps_keys(record: QueryRecord, sink: SinkPlan) -> bool:
-    """Whether the sink keeps a key that the replay does not write. A table in complete mode does not."""
-    ref = record.used.sink
-    return sink.effect is Effect.RESENT and (ref.is_batch_function or format_named(ref.format).keeps_last_value)
 
 
 def undone_revisions(

@@ -29,6 +29,12 @@ def targets_since(body: PipelineBody, query: str, revision: int) -> FunctionTarg
     return FunctionTargets(declared, undeclared_among(seen, declared))
 
 
+def other_functions_targets(body: PipelineBody, query: str, revision: int) -> list[str]:
+    """Those of the script's other functions in this revision and all later ones, also of any that it no longer has."""
+    names = {*body.get("earlier_tables", ()), *(each["name"] for each in body["script"]["queries"])} - {query}
+    return [target for name in names for targets in targets_since(body, name, revision) for target in targets]
+
+
 def unknown_commands_since(body: PipelineBody, query: str, revision: int) -> list[str]:
     """The commands, with targets that are not known, which its function has run in this revision and all later ones."""
     seen = _summary(body, query)["seen"]

@@ -28,10 +28,10 @@ _creating = threading.Lock()
 class Commands(NamedTuple):
     """Catalyst's plans of the commands that have run during a block.
 
-    own: those of its thread.
-    of_script: those of a thread that has called `tag_script_thread`.
+    own: those of its thread, and of its session.
+    of_script: those of a thread that has called `tag_script_thread`, also if they began before it or end later.
     unattributed: those that any other thread may have run for the block.
-    without_setting: those among them whose session has lacked the window's setting.
+    without_setting: those of the first and the third kind whose session has lacked the window's setting.
     """
 
     own: list[Any]
@@ -44,12 +44,13 @@ class CommandWindow:
     """Collects commands from now on. The same thread must call `close`.
 
     setting, prefix: the name of a setting that their sessions should have, and how its value begins.
+    own_prefix: how that value begins in the block's own session, and in no other block's.
     """
 
-    def __init__(self, session: SparkSession, setting: str = "", prefix: str = "") -> None:
+    def __init__(self, session: SparkSession, setting: str = "", prefix: str = "", own_prefix: str = "") -> None:
         self._session, self._tag = session, f"rollforward-call-{uuid.uuid4().hex}"
         self._listener = _listener(session.sparkContext)
-        self._window = self._listener.open(self._tag, setting, prefix)
+        self._window = self._listener.open(self._tag, setting, prefix, own_prefix)
         session.sparkContext.addJobTag(self._tag)
 
     def close(self) -> Commands | None:
@@ -64,6 +65,7 @@ class CommandWindow:
 
 def tag_script_thread(session: SparkSession) -> None:
     """From now on, this thread's commands are known not to be those of another thread's block."""
+    _listener(session.sparkContext)
     session.sparkContext.addJobTag(_SCRIPT)
 
 

@@ -7,6 +7,7 @@ Start with `session`. It answers the three `calls`, in the process that has the 
     query_plan       what a check says of it; `sink_plan` is the part about its rows
     sinks            checks and restores its sink; `function_tables` and `sql_sinks` cover the other kinds
     readers          who streams from a sink; `aliases` finds its other names, and `reader_checks` takes a reader along
+    reader_needs     the options that its readers need
     on_engine        takes a query on the engine back. Like the next, it is a `rewindable`
     on_spark         takes one on Spark back, with its `checkpoints` and `state`
     verdicts         why its code can give other rows in a replay; `differences` adds those of other queries

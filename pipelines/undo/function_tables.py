@@ -1,12 +1,14 @@
 """Decides what a rewind does to the tables that `--writes` declares for a query's function, at a deploy or on its own line."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import starmap
 
 from pipelines.config.masking import without_secrets
-from pipelines.metastore.function_tables import targets_since, unknown_commands_since
+from pipelines.metastore.function_tables import other_functions_targets, targets_since, unknown_commands_since
 from pipelines.metastore.pipeline_body import PipelineBody
-from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.registry import Registry
 from pipelines.plan.targets import is_declarable
 from pipelines.scripts.compiler.lineage import target_location
 from pipelines.scripts.deployment.declared_tables import PROMISE, WRITES, writes_option
@@ -35,6 +37,9 @@ from pipelines.undo.aliases import aliases_of
 from pipelines.undo.calls import Scope
 from pipelines.undo.found import FoundQuery
 from pipelines.undo.points import mark_of
+from pipelines.undo.query_plan import QueryPlan
+from pipelines.undo.reader_needs import DIFFERENCES, DOWNSTREAM, REPEATS, downstream_needs
+from pipelines.undo.readers import why_not_taken
 from pipelines.undo.sink_plan import Effect, SinkPlan, TablePlan, Undeclared
 from pipelines.undo.sinks import (
     OUTSIDE_STREAMS,
@@ -113,6 +118,7 @@ def declared_since(body: PipelineBody, record: QueryRecord, point: RestorePoint)
 def check_tables(
     found: FoundQuery,
     registry: Registry,
+    body: PipelineBody,
     point: RestorePoint,
     declared: Sequence[str],
     scope: Scope,
@@ -122,7 +128,8 @@ def check_tables(
 
     unrestored: the plan if the point has no marks.
     """
-    marks = {each: _mark_of(found, registry, point, each, scope.queries) for each in declared}
+    stamps = partial(_own_stamps, found, registry, body, point, scope.queries)
+    marks = {each: _mark_of(found, point, each, stamps(each)) for each in declared}
     if not any(marks.values()):
         warning = f"the point has no mark of {', '.join(declared)}, so nothing is restored"
         return replace(unrestored, warnings=(warning, *unrestored.warnings))
@@ -159,36 +166,44 @@ def with_unknown_commands(plan: SinkPlan, body: PipelineBody, point: RestorePoin
     return replace(plan, warnings=(warning, *plan.warnings), has_unknown_writes=True)
 
 
-def with_undeclared(
-    plan: SinkPlan, found: FoundQuery, registry: Registry, body: PipelineBody, point: RestorePoint, scope: Scope
-) -> SinkPlan:
-    """The plan of a function whose rows would come twice, with what it has written, and whether `--writes` would help."""
+def undeclared_since(
+    found: FoundQuery,
+    registry: Registry,
+    body: PipelineBody,
+    point: RestorePoint,
+    scope: Scope,
+    check: Callable[[Scope], QueryPlan],
+) -> Undeclared | None:
+    """What a function without `--writes` has written, if anything, and whether that option would help.
+
+    check: plans the query's rewind to this point with another scope.
+    """
     targets = targets_since(body, point.query, point.revision)
     if not (seen := [*targets.declared, *targets.undeclared]):
-        return plan
+        return None
     if not all(map(is_declarable, seen)):
-        return replace(plan, undeclared=Undeclared(seen, "only Delta tables and appends to folders can be restored"))
+        return Undeclared(seen, "only stamped commits to Delta and exactly-once appends to folders can be undone")
     if not _is_followed(point):
-        return replace(plan, undeclared=Undeclared(seen, _UNFOLLOWED))
+        return Undeclared(seen, _UNFOLLOWED)
     rows = definitions_with(registry, found.row)
-    readers = [each.name for location in seen for each in stream_readers(rows, location)]
+    readers = [(each, location) for location in seen for each in stream_readers(rows, location)]
     try:
-        promised = with_promised(found, seen)
-        declared = declared_since(body, promised.record, point)
-        tried = check_tables(promised, registry, point, declared, scope._replace(readers=readers), plan)
+        tried = check(scope._replace(readers=[each.name for each, _ in readers], promised=seen))
     except InvalidInput as rejected:
-        return replace(plan, undeclared=Undeclared(seen, str(rejected.fields.get("reason", rejected.message))))
+        return Undeclared(seen, str(rejected.fields.get("reason", rejected.message)))
     except CALL_ERRORS:
-        return replace(plan, undeclared=Undeclared(seen, "they cannot be read by these locations"))
-    name = f"{found.row.name}.{point.query}"
-    changed = (each.location for each in tried.tables if each.mark and has_changed_since(promised, each.mark))
-    needs = {
-        "--downstream": any(each.name not in scope.readers for at in changed for each in stream_readers(rows, at)),
-        f"--allow-lost-edits {name}": bool(tried.lost_edits),
-        f"--allow-differences {name}": bool(tried.differences),
-        "--allow-repeats": with_unknown_commands(tried, body, point).has_unknown_writes,
-    }
-    return replace(plan, undeclared=Undeclared(seen, flags=[flag for flag, is_needed in needs.items() if is_needed]))
+        return Undeclared(seen, "they cannot be read by these locations")
+    changed = [each.location for each in tried.sink.tables if each.mark and has_changed_since(found, each.mark)]
+    readers = [(each, location) for each, location in readers if location in changed and each.name not in scope.readers]
+    if obstacle := next(filter(None, starmap(why_not_taken, readers)), ""):
+        return Undeclared(seen, obstacle)
+    flags = [
+        *([DOWNSTREAM, *dict(downstream_needs(rows, changed))] if readers else []),
+        *(f"{DIFFERENCES} {each.query}" for each in tried.differences),
+        *[f"--allow-lost-edits {found.row.name}.{point.query}"] * bool(tried.sink.lost_edits),
+        *[REPEATS] * tried.sink.needs_allow_repeats,
+    ]
+    return Undeclared(seen, flags=list(dict.fromkeys(flags)))
 
 
 def _function_mark(point: RestorePoint) -> FunctionMark | None:
@@ -199,14 +214,12 @@ def _is_followed(point: RestorePoint) -> bool:
     return (mark := _function_mark(point)) is not None and mark.get(IS_FOLLOWED, False)
 
 
-def _mark_of(
-    found: FoundQuery, registry: Registry, point: RestorePoint, location: str, rewound: Collection[str]
-) -> Mark | None:
+def _mark_of(found: FoundQuery, point: RestorePoint, location: str, stamps: Sequence[str]) -> Mark | None:
     """What the table or folder held at the point; None if that is not known."""
     if (stored := _function_mark(point)) is None:
         return None
     own = owner_of(stored)
-    own[OWN_STAMPS] = _own_stamps(found.row, point.query, rewound, location, aliases_of(found, registry, location))
+    own[OWN_STAMPS] = stamps
     mark = next((each for each in stored[TABLES] if each["location"] == location), None)
     with active(found.session):
         table = DeclaredTable(found.session, location if mark is None else mark["url"])
@@ -217,11 +230,18 @@ def _mark_of(
 
 
 def _own_stamps(
-    row: PipelineDefinition, query: str, rewound: Collection[str], location: str, aliases: Collection[str]
+    found: FoundQuery,
+    registry: Registry,
+    body: PipelineBody,
+    point: RestorePoint,
+    rewound: Collection[str],
+    location: str,
 ) -> list[str]:
-    """The pipeline's stamp counts only if each of its other functions is rewound too, and does not write this table."""
-    others = [each for each in possible_queries(row) if each.declared.sink.is_batch_function and each.name != query]
-    is_shared = any(names_table(output, location, aliases) for each in others for output in each.outputs)
-    are_rewound = all(f"{row.name}.{each.name}" in rewound for each in others)
-    own, of_pipeline = stamps_of(f"{row.name}/{query}")
+    """The pipeline's stamp counts only if each of its other functions is rewound too, and has not written this table."""
+    row, aliases = found.row, aliases_of(found, registry, location)
+    of_others = other_functions_targets(body, point.query, point.revision)
+    is_shared = any(names_table(each, location, aliases) for each in of_others if is_declarable(each))
+    functions = (each.name for each in possible_queries(row) if each.declared.sink.is_batch_function)
+    are_rewound = all(f"{row.name}.{name}" in rewound for name in functions)
+    own, of_pipeline = stamps_of(owner_name(found))
     return [own, of_pipeline] if are_rewound and not is_shared else [own]

@@ -1,8 +1,8 @@
 """Answers the three `calls` for one pipeline. For a script, it lives in the child process that has run that script."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Any
 
 from pipelines.config.settings import Settings
@@ -27,8 +27,8 @@ from pipelines.undo.function_tables import (
     is_declared,
     lacks_marks,
     require_followed,
+    undeclared_since,
     with_promised,
-    with_undeclared,
     with_unknown_commands,
 )
 from pipelines.undo.points import mark_of
@@ -68,9 +68,7 @@ class UndoSession:
         """See `Session`."""
         deployed = RewindableQuery.of(self._settings, self._registry, self.row, query)
         promised = check.scope.promised if isinstance(check, NewRewind) else ()
-        planner = _Planner(
-            deployed, cache(lambda name: with_promised(self._found(name), promised if name == query else ()))
-        )
+        planner = _Planner(deployed, cache(self._found), promised)
         with self._commits.used():
             match check:
                 case NewRewind():
@@ -101,16 +99,19 @@ class UndoSession:
 
 
 class _Planner:
-    """One check of one query: its point, its sink, its input and state, and what can differ in its replay."""
+    """One check of one query: its point, its sink, its input and state, and what can differ in its replay.
 
-    def __init__(self, query: RewindableQuery, find: Find) -> None:
-        self._query, self._find = query, find
+    promised: as in a `Scope`.
+    """
+
+    def __init__(self, query: RewindableQuery, find: Find, promised: Sequence[str] = ()) -> None:
+        self._query, self._find, self._promised = query, find, promised
         self._settings, self._registry, self._row = query.settings, query.registry, query.row
         self._judged_again = cache(lambda name: verdicts.judged_again(find(name)))
 
-    @property
+    @cached_property
     def _found(self) -> FoundQuery:
-        return self._find(self._query.name)
+        return with_promised(self._find(self._query.name), self._promised)
 
     @property
     def _found_on_spark(self) -> FoundQuery | None:
@@ -169,7 +170,7 @@ class _Planner:
             plan = sql_sink_plan(topic, is_table=result.changelog or not result.stateless)
             plan = replace(plan, copies=sql_copies(self._settings, registry.pipeline(self._row.name), self._row, topic))
             return with_spark_readers(registry, self._row, plan, topic)
-        found, topic = self._found, query.record.topic
+        found, topic, stored = self._found, query.record.topic, point
         if scope is not None:
             point = sinks.with_doubt(point, body, self._row.script["code"], has_other_input=scope.has_other_input)
         mark = mark_of(point)
@@ -185,10 +186,16 @@ class _Planner:
         if scope is not None and scope.promised:
             require_followed(point)
         if scope is not None and (declared := declared_since(body, found.record, point)):
-            plan = with_unknown_commands(check_tables(found, registry, point, declared, scope, plan), body, point)
+            plan = with_unknown_commands(check_tables(found, registry, body, point, declared, scope, plan), body, point)
         elif scope is not None and plan.needs_allow_repeats and found.record.declared.sink.is_batch_function:
-            plan = with_undeclared(plan, found, registry, body, point, scope)
+            undeclared = undeclared_since(
+                found, registry, body, stored, scope, partial(self._try_promise, body, stored)
+            )
+            plan = replace(plan, undeclared=undeclared)
         return with_spark_readers(registry, self._row, plan, topic) if topic else plan
+
+    def _try_promise(self, body: PipelineBody, point: RestorePoint, scope: Scope) -> QueryPlan:
+        return _Planner(self._query, self._find, scope.promised)._plan(body, point, scope)
 
     def _with_differences(self, plan: QueryPlan) -> QueryPlan:
         query, point = self._query, plan.point

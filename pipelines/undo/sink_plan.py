@@ -134,6 +134,12 @@ def plain_sink_plan(
     )
 
 
+def keeps_keys(record: QueryRecord, sink: SinkPlan) -> bool:
+    """Whether the sink keeps a key that the replay does not write. A table in complete mode does not."""
+    ref = record.used.sink
+    return sink.effect is Effect.RESENT and (ref.is_batch_function or format_named(ref.format).keeps_last_value)
+
+
 def is_declared_idempotent(script: Script, query: str) -> bool:
     """Whether `--idempotent` names the query."""
     return query in by_query(upsert_keys(script.idempotent), script.queries)

@@ -166,7 +166,7 @@ class FunctionTables:
         """See `CallScope`."""
         self._identity, self._batch_session = identity, frame.sparkSession
         with stamping(self._owner, self._revision, batch_id, batch=frame.sparkSession, script=self._outer):
-            window = CommandWindow(self._session, NOTE_SETTING, STAMP_PREFIX)
+            window = CommandWindow(self._session, NOTE_SETTING, STAMP_PREFIX, f"{stamps_of(self._owner)[0]},")
             try:
                 yield
             except Exception:

@@ -119,8 +119,9 @@ class WriteReports:
         self.report_lineage(replace(self._records[query], declared_tables=tuple(locations), outputs=tuple(locations)))
 
     def is_of_another(self, query: str, location: str) -> bool:
-        """Whether another query of the script is known to write this table or folder."""
-        return any(location in each.outputs for each in list(self._records.values()) if each.name != query)
+        """Whether another function of the script is known to write this table or folder."""
+        others = (each for each in list(self._records.values()) if each.name != query)
+        return any(location in each.outputs for each in others if each.declared.sink.is_batch_function)
 
     def record_target(self, query: str, target: str) -> str:
         """Add to a function's `seen_targets`, and return once the metastore has that. The result is the entry's name.

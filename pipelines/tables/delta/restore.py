@@ -42,7 +42,7 @@ from pipelines.tables.delta.overwrites import first_partial_overwrite
 from pipelines.tables.delta.redefinition import Conflict, History, Step, differences
 from pipelines.tables.delta.subtraction import Inseparable, Subtraction, subtract
 from pipelines.tables.delta.writers import Obstacle, Writers, is_own
-from pipelines.tables.owner import BACKFILL_NOTE, Owner, is_function_application
+from pipelines.tables.owner import BACKFILL_NOTE, Owner, is_function_application, stamps_of
 from pipelines.tables.replayed import Replayed
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
@@ -161,7 +161,9 @@ class DeltaRestore:
                     break
                 raise self._rejected(_LOG_CLEANED)
             age_ms = -1 if commit.written_ms is None else mark["at_ms"] - commit.written_ms
-            is_ours, is_reached = is_own(commit, mark, owner), is_reached or age_ms >= 0
+            # The check decides about a commit that names only the pipeline.
+            is_ours = is_own(commit, mark, owner) or commit.stamp in stamps_of(owner)
+            is_reached = is_reached or age_ms >= 0
             if age_ms >= (0 if is_ours else _SKEW_MS):
                 break
             if is_ours:
@@ -263,6 +265,9 @@ class DeltaRestore:
         for _ in range(_COMMIT_ATTEMPTS):
             try:
                 version = self._commit_once(mark, owner, Owner(owner).rewind_note(rewind_id))
+            except InvalidInput as rejected:
+                hint = f"{rejected.hint}; a new rewind needs `rollforward rewind {owner.partition('/')[0]} --abandon` first"
+                raise InvalidInput(rejected.message, **rejected.fields, hint=hint) from rejected
             except SPARK_ERRORS as error:
                 if not is_conflict(error):
                     raise

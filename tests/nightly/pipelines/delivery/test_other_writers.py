@@ -3,11 +3,15 @@
 The cases that `tests/integration/pipelines/delivery/test_other_writers.py` has no time for.
 """
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from threading import Event
 from unittest.mock import Mock, patch
 
 import pytest
 from pyspark.errors import StreamingQueryException
+from pyspark.sql import functions as F
 
 from ops.undo.reach import reach_of
 from pipelines.tables.delta import restore
@@ -18,6 +22,7 @@ from statestore import failpoints
 from tests.integration.pipelines.delivery import test_other_writers as in_ci
 from tests.integration.pipelines.delivery.test_function_tables import TOTALS, append, calling, rejected
 from tests.integration.pipelines.delivery.test_other_writers import appending, files_in, insert, notes, with_bug
+from tests.support.waiting import await_
 
 
 def declared(lake):
@@ -229,6 +234,104 @@ def test_a_log_store_for_one_writer_rejects_a_shared_table(lake):
     insert(lake, 50)
     with patch.object(restore.DeltaRestore, "_has_one_writer_store", return_value=True):
         rejected(lake, job, "without conditional writes", before_revision=2)
+
+
+def insert_rows(lake, session, table, batch):
+    for (value,) in batch.collect():
+        session.sql(f"INSERT INTO {lake.sql_name(table)} VALUES ({value})")
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_commit_that_may_be_another_functions_rejects_a_late_promise(lake, is_shared):
+    def through_the_script(table):
+        return calling(lambda batch, _: insert_rows(lake, job.session, table, batch))
+
+    for table in ("rows", "others"):
+        lake.create(table, "n LONG")
+    job = lake.deploy(
+        "sales", save=through_the_script("rows"), other=through_the_script("rows" if is_shared else "others")
+    )
+    with_bug(job)
+    both = {"writes": [*promise(lake, "rows"), f"other={lake.path('rows')}"]}
+    request = both if is_shared else {"writes": promise(lake, "rows"), "queries": ["save"]}
+    for revision in (1, 2):
+        rejected(lake, job, "names only its pipeline", before_revision=revision, **request)
+
+
+def test_a_write_of_the_functions_thread_pool_to_a_shared_table_is_on_record(lake):
+    def save(batch, _):
+        with ThreadPoolExecutor() as threads:
+            threads.submit(insert_rows, lake, batch.sparkSession, "rows", batch).result()
+
+    lake.create("rows", "n LONG")
+    job = lake.deploy(
+        "sales", other=calling(lambda batch, _: append(lake, "rows", batch.selectExpr("-n n"))), save=calling(save)
+    )
+    assert f"--writes save=file://{lake.path('rows')}" in with_bug(job).preview(before_revision=2).promise_flags
+    job.rewind(before_revision=2, writes=[*promise(lake, "rows"), f"other={lake.path('rows')}"])
+    job.run()
+    assert [-7, -2, -1, 1, 2, 7] == lake.rows("rows")
+
+
+@pytest.mark.parametrize("ends_in_call", [False, True])
+def test_a_write_of_the_script_that_begins_before_a_call_rejects_the_rewind(lake, ends_in_call):
+    def save(batch, _):
+        append(lake, "rows", batch)
+        if ends_in_call:
+            gate.touch()
+            assert loaded.wait(60)
+
+    def wait_for_gate(value):
+        begun.touch()
+        deadline = time.monotonic() + 60
+        while not gate.exists() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        return value
+
+    def let_it_call():
+        await_("the load", begun.exists)
+        job.send("1")
+        query.processAllAvailable()
+        gate.touch()
+
+    gate, begun, loaded = lake.folder / "gate", lake.folder / "begun", Event()
+    lake.create("rows", "n LONG")
+    job = lake.deploy("sales", save=calling(save), writes={"save": "rows"})
+    with job.driver(), ThreadPoolExecutor() as threads:
+        query = job.writer("save").trigger(processingTime="0 seconds").start()
+        sent = threads.submit(let_it_call)
+        append(lake, "rows", job.session.range(50, 51, 1, 1).select(F.udf(wait_for_gate, "long")("id").alias("n")))
+        loaded.set()
+        sent.result()
+    rejected(lake, job, "from the script's own thread", before_revision=1)
+
+
+def test_the_suggested_options_cover_the_queries_that_join_and_stream_from_the_table(lake):
+    lake.create("totals", TOTALS)
+    job = with_bug(lake.deploy("sales", save=appending(lake)))
+    gold = lake.deploy(
+        "gold",
+        add=lambda job: job.stream("rows").writeStream.foreachBatch(lambda batch, _: lake.add_to("totals", batch)),
+        look=lambda job: job.to(job.numbers().join(job.session.read.load(lake.path("rows"), "delta"), "n"), "joined"),
+    )
+    gold.run()
+    writes = [f"save=file://{lake.path('rows')}", f"{gold.name}.add=file://{lake.path('totals')}"]
+    flags = f"--writes {writes[0]} --downstream --writes {writes[1]} --allow-differences {gold.name}.look"
+    assert flags == job.preview(before_revision=2).promise_flags
+    job.rewind(before_revision=2, writes=writes, downstream=True, allow_differences=[f"{gold.name}.look"])
+    job.run()
+    gold.run("add")
+    assert [1, 2, 7] == lake.rows("rows") == lake.rows("totals")
+
+
+def test_no_promise_is_suggested_for_a_folder_with_a_reader(lake):
+    def copy(job):
+        return job.to(job.session.readStream.schema("n LONG").parquet(lake.path("files")), "copy")
+
+    job = with_bug(lake.deploy("sales", save=to_files(lake)))
+    lake.deploy("gold", copy=copy).run()
+    plan = job.preview(before_revision=2)
+    assert "" == plan.promise_flags and "reads it through a file source" in "".join(plan.lines())
 
 
 def to_files(lake, mode="append"):
