@@ -88,8 +88,13 @@ def error_text(error: ErrorRecord, indent: int = 0) -> str:
 
 
 def wrapped(text: str, indent: int = 0) -> str:
-    """Fold one paragraph. Its later lines are indented further."""
+    """Fold one paragraph. Its later lines are indented further. A long word stays whole, since it may be part of a command."""
     margin = " " * indent
     return textwrap.fill(
-        printable(text), COLUMNS, initial_indent=margin, subsequent_indent=f"{margin}  ", break_on_hyphens=False
+        printable(text),
+        COLUMNS,
+        initial_indent=margin,
+        subsequent_indent=f"{margin}  ",
+        break_on_hyphens=False,
+        break_long_words=False,
     )

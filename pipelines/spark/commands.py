@@ -60,7 +60,8 @@ class CommandWindow:
         self._session.sparkContext.removeJobTag(self._tag)
         if not self._listener.close(self._window, _TIMEOUT_S):
             return None
-        return Commands(*(list(self._window.commands(field)) for field in range(len(Commands._fields))))
+        # Py4J ends the iteration of a list with an exception, whose conversion takes PySpark 40 ms.
+        return Commands(*(list(self._window.commands(field).toArray()) for field in range(len(Commands._fields))))
 
 
 def tag_script_thread(session: SparkSession) -> None:
