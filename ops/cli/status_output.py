@@ -48,7 +48,8 @@ def show_one(pipeline: PipelineDetails) -> None:
     say()
     _show_facts(_revisions(pipeline))
     for note in _notes(pipeline):
-        say("\n" + "\n".join(map(wrapped, note.splitlines())))
+        # A note may have an option to copy.
+        say("\n" + "\n".join(wrapped(line, keeps_words=True) for line in note.splitlines()))
 
 
 def _show_table(rows: Sequence[_Facts]) -> None:

@@ -87,8 +87,8 @@ def error_text(error: ErrorRecord, indent: int = 0) -> str:
     return "\n".join(filter(None, lines))
 
 
-def wrapped(text: str, indent: int = 0) -> str:
-    """Fold one paragraph. Its later lines are indented further. A long word stays whole, since it may be part of a command."""
+def wrapped(text: str, indent: int = 0, *, keeps_words: bool = False) -> str:
+    """Fold one paragraph. Its later lines are indented further. With `keeps_words`, a long word stays whole."""
     margin = " " * indent
     return textwrap.fill(
         printable(text),
@@ -96,5 +96,5 @@ def wrapped(text: str, indent: int = 0) -> str:
         initial_indent=margin,
         subsequent_indent=f"{margin}  ",
         break_on_hyphens=False,
-        break_long_words=False,
+        break_long_words=not keeps_words,
     )

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from pipelines.metastore.pipeline_body import EarlierTables, PipelineBody, revision_of
 from pipelines.plan.refs import is_unknown_command
-from pipelines.plan.targets import undeclared_among
+from pipelines.plan.targets import FURTHER, undeclared_among
 
 # A function may write to a new folder in every batch.
 _SEEN_KEPT = 100
@@ -75,5 +75,7 @@ def _summary(body: PipelineBody, query: str) -> EarlierTables:
 
 
 def _newest(seen: Mapping[str, int]) -> dict[str, int]:
-    """Those that are kept rule out every rewind that the others would."""
-    return dict(sorted(seen.items(), key=lambda each: each[1])[-_SEEN_KEPT:])
+    """If some have to go, an entry stays that rules out every rewind which they would concern."""
+    entries = sorted(seen.items(), key=lambda each: each[1])
+    dropped, kept = entries[:-_SEEN_KEPT], dict(entries[-_SEEN_KEPT:])
+    return {FURTHER: dropped[-1][1], **kept} if dropped else kept

@@ -70,7 +70,6 @@ _SKEW_MS = 3_600_000
 _NOTHING = "no rows had to be removed"
 _LOG_CLEANED = "Delta has deleted that part of its log (delta.logRetentionDuration)"
 _READABLE = "until VACUUM or the end of delta.deletedFileRetentionDuration"
-_KEPT = f"{_READABLE}, the version before the rewind's commit still has the removed rows (VERSION AS OF)"
 _PARTIAL = (
     "its function has overwritten part of {} in version {}, and the replay merges its batches, "
     "so rows can stay that a later batch had replaced; delete those after the replay"
@@ -249,7 +248,7 @@ class DeltaRestore:
         return bool(store.getClass().getSimpleName() == _SINGLE_DRIVER_STORE)
 
     def warnings(self) -> list[str]:
-        found = [_KEPT, _UNGUARDED] if self._has_one_writer_store() else [_KEPT]
+        found = [_UNGUARDED] if self._has_one_writer_store() else []
         return [*found, _CHANGE_FEED] if _is_set(self._log.snapshot(), _FEED) else found
 
     def written_folders(self) -> list[Folder]:

@@ -3,7 +3,7 @@
 import re
 import time
 from contextlib import closing
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 import dagster as dg
 import pytest
@@ -13,9 +13,14 @@ from ops.dagster import live
 from ops.dagster.reported import latest
 from ops.dagster.undoing import revert_pipeline, rewind_pipeline
 from ops.observability import background, reaches
+from ops.operations.rewind import Rewind
+from ops.undo.plan import RewindPlan
 from ops.undo.reach import Reach
 from pipelines.metastore.embedded import deploy, set_desired_state
 from pipelines.metastore.registry import STOPPED
+from pipelines.undo.query_plan import QueryPlan
+from pipelines.undo.sink_plan import Effect, SinkPlan
+from statestore.snapshots.points import RestorePoint
 from tests.integration.ops.test_dagster_jobs import failure, run
 from tests.support.ops import component_project
 from tests.support.ops.dagster_world import instance, living_driver, report
@@ -94,6 +99,20 @@ def test_a_rewind_that_cannot_be_done_is_a_failed_run(pipeline, instance):
     ):
         result = run(rewind_pipeline, "rewind", instance, pipeline=pipeline.name, **config)
         assert reason in failure(result).description
+
+
+def test_a_confirmation_keeps_a_promise_and_never_allows_lost_edits(pipeline, instance, monkeypatch):
+    def plan(operation, _work):
+        sink = SinkPlan(Effect.REMOVED, "delta /lake", "removed", lost_edits=("DELETE in version 2 of /lake",))
+        point = RestorePoint("save", 0, 0, 1, "stop", (), ())
+        return RewindPlan("id", pipeline.name, operation.request, (QueryPlan(point, sink, 0),), revision=1)
+
+    monkeypatch.setattr(Rewind, "plan", plan)
+    config = {"before_revision": 1, "writes": ["save=/lake"], "allow_lost_edits": ["save"]}
+    shown = output(run(rewind_pipeline, "rewind", instance, pipeline=pipeline.name, **config), "plan")
+    link = unquote(re.search(r"\[Confirm the rewind\]\((.*?)\)", shown)[1])
+    assert "save=/lake" in link and "allow_lost_edits" not in link
+    assert "DELETE in version 2" in shown and "after you add" in shown
 
 
 def test_the_job_asset_and_the_page_show_the_reach(pipeline, job_asset, settings, monkeypatch):

@@ -160,7 +160,7 @@ def test_only_one_of_two_rewinds_goes_on(shop):
     [
         (Request(), "no unfinished rewind"),
         (Request(at_ms=2**42), "in the future"),
-        (Request(before_revision=2), "no replacement"),
+        (Request(before_revision=2), "no such revision"),
         (Request(at_ms=1), "has not run yet"),
     ],
 )

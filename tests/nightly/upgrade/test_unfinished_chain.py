@@ -64,3 +64,7 @@ def test_a_chains_rewind_that_the_release_began_is_finished(settings, unique, tm
         assert [[1], [1], [1]] == cents()
         process(("c", 4))
         assert [[1, 1, 2, 4], [1, 2, 4], [7]] == cents()
+
+        # The release's points and marks also serve a new rewind, across the commits of the working tree.
+        command("rewind", names["bronze"], "--before-revision", "2", "--downstream", "--yes")
+        assert [[1], [1], [1]] == cents()

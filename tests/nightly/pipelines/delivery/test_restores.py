@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.tables.delta import restore as delta
 from pipelines.tables.delta.log import committed_version, existing_log
 from pipelines.tables.files.log import FileLog
@@ -107,13 +106,10 @@ def test_a_killed_restore_of_delta_commits_once_and_keeps_the_tables_definition(
 def test_rows_of_another_writer_stay_in_delta(table, monkeypatch):
     empty = table.mark()
     table.write([1])
+    racing = [table.frame(50)]
     with monkeypatch.context() as patch:
-        patch.setattr(delta, "reach", lambda _point: table.frame(50).write.save(table.path, "delta", "append"))
-        with pytest.raises(SPARK_ERRORS, match="CONCURRENT"):
-            table.restore(empty)
-    require_refusal(table, empty, "another writer")
-    # The rewind had been checked and stored before that append.
-    table.restore(empty)
+        patch.setattr(delta, "reach", lambda _point: racing and racing.pop().write.save(table.path, "delta", "append"))
+        table.restore(empty)
     assert [50] == table.rows()
     mark = table.mark()
     table.session.sql(f"DELETE FROM delta.`{table.path}`")
