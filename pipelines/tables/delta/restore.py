@@ -63,7 +63,7 @@ _ONE_WRITER = "another writer has appended rows, and Delta writes this table's l
 _ONE_WRITER_HINT = f"move to Delta 4.5 (docs/reference/sinks.md#delta-on-s3), or {LATER_POINT}"
 _REDEFINED = "another writer has appended rows since then, and the table's definition would have to go back"
 _VACUUMED = "VACUUM has deleted files of that point"
-_COMMIT_ATTEMPTS = 20
+_COMMIT_ATTEMPTS = 100
 _COMMITS_PER_READ = 256
 # How far the clock of another writer may be behind that of the query's driver.
 _SKEW_MS = 3_600_000
@@ -121,6 +121,7 @@ class DeltaRestore:
         self._session = session
         self._folder = folder
         self._name = name
+        self._subtracted: tuple[Subtraction, list[Any]] | None = None
 
     @cached_property
     def _log(self) -> DeltaLog:
@@ -274,7 +275,7 @@ class DeltaRestore:
                 if version is None:
                     return _NOTHING
                 return f"{_READABLE}, the removed rows can be read with VERSION AS OF {version - 1}"
-        hint = "pause its compaction, and repeat the command"
+        hint = "pause them, and repeat the command"
         raise Unavailable("other writers keep changing the table", sink=without_secrets(self._folder.url()), hint=hint)
 
     def _commit_once(self, mark: Mark, owner: str, note: str) -> int | None:
@@ -291,7 +292,7 @@ class DeltaRestore:
         if changes:
             self._require_removable(now)
         if writers.has_other_rows:
-            # Without reading the table, the commit conflicts with no append.
+            # It does not read the table, so only in one without partitions does an append make it fail.
             undone = sorted([*writers.own, *writers.edits])
             actions += self._subtracting(mark, writers, now)
             needs_commit, tags = bool(undone), {UNDONE_TAG: json.dumps(undone)}
@@ -400,9 +401,12 @@ class DeltaRestore:
             raise self._rejected("another writer has changed the rows to remove", version=found.version) from None
 
     def _subtracting(self, mark: Mark, writers: Writers, now: Any) -> list[Any]:
+        """Another attempt has to be quick, or the next append comes first. So it takes the same actions if they still fit."""
         subtraction = self._subtraction(writers)
-        surplus = (file.removeWithTimestamp(now_ms(), True) for file in self._as_added(subtraction.surplus))
-        return [*surplus, *self._returning(mark, subtraction, now)]
+        if self._subtracted is None or self._subtracted[0] != subtraction:
+            surplus = (file.removeWithTimestamp(now_ms(), True) for file in self._as_added(subtraction.surplus))
+            self._subtracted = subtraction, [*surplus, *self._returning(mark, subtraction, now)]
+        return self._subtracted[1]
 
     def _returning(self, mark: Mark, subtraction: Subtraction, now: Any) -> list[Any]:
         """The files that a subtraction adds back. Raises if they cannot return."""

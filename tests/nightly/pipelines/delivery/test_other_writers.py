@@ -9,7 +9,9 @@ from dataclasses import replace
 from threading import Event
 from unittest.mock import Mock, patch
 
+import pyarrow as pa
 import pytest
+from deltalake import write_deltalake
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import functions as F
 
@@ -227,6 +229,25 @@ def test_the_commit_is_made_anew_after_one_of_another_writer(lake, racing):
         job.rewind(before_revision=2)
     job.run()
     assert [1, 2, 7, *[50] * ("50" in racing)] == lake.rows("rows")
+
+
+def test_a_rewind_ends_beside_a_program_that_appends_twice_a_second(lake):
+    def keep_appending():
+        while not has_ended.is_set():
+            write_deltalake(lake.path("rows"), pa.table({"n": [50]}), mode="append")
+            appended.append(50)
+            time.sleep(0.5)
+
+    job, has_ended, appended = declared(lake), Event(), []
+    lake.session.sql(f"OPTIMIZE {lake.sql_name('rows')}")
+    with ThreadPoolExecutor() as threads:
+        appender = threads.submit(keep_appending)
+        try:
+            job.rewind(before_revision=2)
+        finally:
+            has_ended.set()
+        appender.result()
+    assert [1, 7, *appended] == lake.rows("rows")
 
 
 def test_a_log_store_for_one_writer_rejects_a_shared_table(lake):

@@ -106,11 +106,11 @@ def test_a_killed_restore_of_delta_commits_once_and_keeps_the_tables_definition(
 def test_rows_of_another_writer_stay_in_delta(table, monkeypatch):
     empty = table.mark()
     table.write([1])
-    racing = [table.frame(50)]
+    racing = [table.frame(50)] * 3
     with monkeypatch.context() as patch:
         patch.setattr(delta, "reach", lambda _point: racing and racing.pop().write.save(table.path, "delta", "append"))
         table.restore(empty)
-    assert [50] == table.rows()
+    assert [50] * 3 == table.rows()
     mark = table.mark()
     table.session.sql(f"DELETE FROM delta.`{table.path}`")
     with pytest.raises(InvalidInput, match="another writer"):
