@@ -135,8 +135,14 @@ def _export(call: Call, *, query: str | None, location: str) -> dict[str, Any]:
     return export_state(call.settings, call.registry, call.pipeline, query, location, call.on_progress)
 
 
+def _preview(call: Call, *, sent: dict[str, Any]) -> dict[str, Any]:
+    # Imported late, like the next four, so that an agent loads the engine only when it needs it.
+    from ops.scripts.preview import preview_sent
+
+    return preview_sent(call.pipeline, sent, call.settings, call.registry, call.on_progress)
+
+
 def _plan_rewind(call: Call, **request: Any) -> dict[str, Any]:
-    # Imported late, like the next three, so that an agent loads the engine only for a rewind.
     from ops.operations.rewind import Rewind
 
     return Rewind(Request(**request)).plan(call.work()).to_json()
@@ -184,6 +190,7 @@ _ACTIONS: dict[str, Callable[..., Any]] = {
     tables.VERIFY: _verify,
     tables.SNAPSHOT: _snapshot,
     tables.EXPORT: _export,
+    tables.PREVIEW: _preview,
     tables.PLAN_REWIND: _plan_rewind,
     tables.REWIND: _rewind,
     tables.ABANDON_REWIND: _abandon_rewind,

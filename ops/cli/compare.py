@@ -11,8 +11,8 @@ from ops.cli.options import Json
 from ops.cli.past import time_ms
 from ops.terminal.output import answer, note, progress, say
 
-_DIFFERENT = 1
-_NOT_COMPARED = 3
+DIFFERENT_CODE = 1
+NOT_COMPARED_CODE = 3
 _TIME = "2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago"
 _CAUTION = (
     "The script's sinks, checkpoint and consumer groups are not written to. But its code runs up to three times, with "
@@ -26,8 +26,8 @@ def register(app: typer.Typer) -> None:
         cls=launch_line.SubmitCommand,
         epilog="[bold]rollforward compare job.py -- broker:9092[/]\n\n"
         "[bold]rollforward compare job.py --start-from state --records 100000 -- broker:9092[/]\n\n"
-        f"{launch_line.HELP}\n\n{_CAUTION}\n\nThe exit code is 0 if every query is the same or is left to Spark, {_DIFFERENT} if one "
-        f"differs, and {_NOT_COMPARED} if something could not be compared.",
+        f"{launch_line.HELP}\n\n{_CAUTION}\n\nThe exit code is 0 if every query is the same or is left to Spark, {DIFFERENT_CODE} if one "
+        f"differs, and {NOT_COMPARED_CODE} if something could not be compared.",
     )(compare)
 
 
@@ -65,7 +65,7 @@ def compare(
         typer.Option(
             *("--pipeline", "-p", "--time-column", "--backfill-cron", "--backfill-lookback", "--backfill-timezone"),
             *("--backfill-query", "--backfill-allow-differences", "--idempotent", "--backfill-into", "--start-fresh"),
-            *("--writes", "--reads", "--wait-timeout", "--on-error", "--allow-differences"),
+            *("--writes", "--reads", "--wait-timeout", "--on-error", "--allow-differences", "--call", "--since"),
             hidden=True,
             help="Ignored.",
         ),
@@ -74,7 +74,7 @@ def compare(
         bool,
         typer.Option(
             *("--replace", "--keep-undelivered", "--dry-run", "--backfill-current-tables", "--verbose", "-v"),
-            "--wait",
+            *("--wait", "--preview", "--downstream"),
             hidden=True,
             help="Ignored.",
         ),
@@ -101,7 +101,7 @@ def compare(
     request = launch_line.launched(given, ctx, file, module)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    ctx.obj["error_code"] = _NOT_COMPARED
+    ctx.obj["error_code"] = NOT_COMPARED_CODE
     note(_CAUTION)
     settings = with_spark(configured())
     with progress("Comparing") as on_progress:
@@ -113,4 +113,4 @@ def compare(
     if comparison.bootstrap_servers != on_local_stack(settings).bootstrap_servers:
         note(f"Before you deploy, set bootstrap_servers to the script's cluster, {comparison.bootstrap_servers}.")
     if not comparison.is_same:
-        raise typer.Exit(_DIFFERENT if comparison.is_different else _NOT_COMPARED)
+        raise typer.Exit(DIFFERENT_CODE if comparison.is_different else NOT_COMPARED_CODE)

@@ -1,15 +1,15 @@
 """The report of `compare`, as text and as JSON."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any
 
 from ops.scripts.compare import Comparison
+from ops.scripts.row_text import row_json, row_text
 from ops.terminal.output import counted, timestamp
 from pipelines.compare.case import Case, Run
 from pipelines.compare.verdict import Difference, Result
 
-_VALUE_LENGTH_MAX = 200
 # With fewer records, a rate would only show the fixed cost of a trigger.
 _RATE_RECORDS_MIN = 100_000
 _WITHOUT_ARROW = {
@@ -62,7 +62,7 @@ def _lines(result: Result) -> Iterator[tuple[str, str]]:
             yield f"trigger {watermarks.trigger}", f"the watermark is {theirs} on Spark, and {ours} here"
         if unequal is not None:
             yield from _unequal_rows(unequal)
-    yield from (("input", _row_text(record)) for record in result.inputs)
+    yield from (("input", row_text(record)) for record in result.inputs)
     if result.same_without_arrow is not None:
         yield "hint", _WITHOUT_ARROW[result.same_without_arrow]
 
@@ -74,8 +74,8 @@ def _unequal_rows(difference: Difference) -> Iterator[tuple[str, str]]:
         f"trigger {difference.trigger}",
         counts + (f"; they differ in {', '.join(rows.columns)}" if rows.columns else ""),
     )
-    yield from (("only on Spark", _row_text(row)) for row in rows.only_spark)
-    yield from (("only here", _row_text(row)) for row in rows.only_here)
+    yield from (("only on Spark", row_text(row)) for row in rows.only_spark)
+    yield from (("only here", row_text(row)) for row in rows.only_here)
 
 
 def _speed(case: Case, run: Run) -> str:
@@ -87,20 +87,6 @@ def _speed(case: Case, run: Run) -> str:
 
 def _time(time_ms: int) -> str:
     return f"{timestamp(time_ms)}.{time_ms % 1000:03} UTC"
-
-
-def _row_text(row: Mapping[str, Any]) -> str:
-    texts = {name: text.replace("\n", "\\n") if text is not None else "NULL" for name, text in _shown(row).items()}
-    return ", ".join(
-        f"{name}={text[:_VALUE_LENGTH_MAX]}{'...' * (len(text) > _VALUE_LENGTH_MAX)}" for name, text in texts.items()
-    )
-
-
-def _shown(row: Mapping[str, Any]) -> dict[str, str | None]:
-    def text(value: object) -> str:
-        return value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
-
-    return {name: None if value is None else text(value) for name, value in row.items()}
 
 
 def as_json(comparison: Comparison) -> dict[str, Any]:
@@ -131,7 +117,7 @@ def _query_json(result: Result) -> dict[str, Any]:
         "left_out": result.left_out,
         "relaxed": result.relaxed,
         "differences": [_difference_json(each) for each in result.differences],
-        "inputs": [record | _shown({name: record[name] for name in ("key", "value")}) for record in result.inputs],
+        "inputs": [record | row_json({name: record[name] for name in ("key", "value")}) for record in result.inputs],
         "same_without_arrow": result.same_without_arrow,
     }
 
@@ -143,6 +129,6 @@ def _difference_json(difference: Difference) -> dict[str, Any]:
         "trigger": difference.trigger,
         "watermarks_ms": watermarks_ms and {"spark": watermarks_ms[0], "here": watermarks_ms[1]},
         "columns": rows.columns,
-        "only_spark": {"count": rows.spark_rows - rows.same_rows, "rows": list(map(_shown, rows.only_spark))},
-        "only_here": {"count": rows.here_rows - rows.same_rows, "rows": list(map(_shown, rows.only_here))},
+        "only_spark": {"count": rows.spark_rows - rows.same_rows, "rows": list(map(row_json, rows.only_spark))},
+        "only_here": {"count": rows.here_rows - rows.same_rows, "rows": list(map(row_json, rows.only_here))},
     }

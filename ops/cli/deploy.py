@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ops.cli import deploy_changes, deploy_script, deploy_wait, launch_line, schedule
+from ops.cli import deploy_changes, deploy_preview, deploy_script, deploy_wait, launch_line, schedule
 from ops.cli.context import settings_of_here
 from ops.cli.options import Json
 from ops.machine.registry import registry_of
@@ -22,6 +22,7 @@ def register(app: typer.Typer) -> None:
     app.command(
         cls=launch_line.SubmitCommand,
         epilog="[bold]rollforward deploy -p orders --conf spark.sql.ansi.enabled=false job.py -- config.yaml[/]\n\n"
+        "[bold]rollforward deploy silver.py -p silver --replace --preview --downstream --call gold.revenue[/]\n\n"
         "[bold]rollforward deploy -p orders -m shop.main --env PYTHONPATH=src[/]\n\n"
         "[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"
         "[bold]rollforward deploy shop.sql -p shop --backfill-cron '0 2 * * *' --backfill-lookback 3d[/]\n\n"
@@ -78,6 +79,10 @@ def deploy(
     start_fresh: deploy_changes.StartFresh = None,
     allow_differences: deploy_changes.AllowDifferences = None,
     dry_run: deploy_changes.DryRun = False,
+    preview: deploy_preview.Preview = False,
+    downstream: deploy_preview.Downstream = False,
+    calls: deploy_preview.Calls = None,
+    since: deploy_preview.Since = None,
     writes: deploy_script.Writes = None,
     reads: deploy_script.Reads = None,
     wait: deploy_wait.Wait = False,
@@ -104,6 +109,10 @@ def deploy(
         raise typer.BadParameter("--start-fresh needs --replace")
     if wait and dry_run:
         raise typer.BadParameter("--wait cannot be combined with --dry-run")
+    if (downstream or calls or since is not None) and not preview:
+        raise typer.BadParameter("--downstream, --call and --since need --preview")
+    if preview and (dry_run or not replace):
+        raise typer.BadParameter("--preview needs --replace, and cannot be combined with --dry-run")
     switch = deploy_wait.Switch(wait_timeout if wait else None)
     backfill = schedule.from_options(
         cron,
@@ -128,8 +137,13 @@ def deploy(
             on_error=str(on_error or given.on_error),
         )
         request = with_tables(with_declarations(request, idempotent, backfill_into), writes, reads)
-        deploy_script.deploy(request, switch=switch, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
+        if preview:
+            deploy_preview.preview(ctx, request, downstream=downstream, calls=calls, since=since, json=json)
+        else:
+            deploy_script.deploy(request, switch=switch, json=json, dry_run=dry_run, backfill=backfill, verbose=verbose)
         return
+    if preview:
+        raise typer.BadParameter("--preview needs a .py file; --dry-run shows what becomes of SQL queries")
     # `--require` is allowed, because every SQL pipeline is exactly-once.
     if any((arguments, launch_line.submit_words(ctx), env, start_from, deterministic, time_columns)):
         raise typer.BadParameter(

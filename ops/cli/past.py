@@ -5,6 +5,8 @@ from typing import Annotated
 
 import typer
 
+from pipelines.config.times import parse_time
+
 AtBatch = Annotated[int | None, typer.Option("--at-batch", min=0, help="Use the state as it was after this batch.")]
 At = Annotated[
     str | None,
@@ -26,12 +28,11 @@ def time_ms(text: str | None) -> int | None:
     try:
         if text.startswith("-"):
             return int(datetime.now(UTC).timestamp() * 1000 + float(text) * 1000)
-        parsed = datetime.fromisoformat(text)
+        return int(parse_time(text).timestamp() * 1000)
     except ValueError, OverflowError:
         raise typer.BadParameter(
             f"not a time: {text}; write 2026-03-01T12:00:00 (UTC), or -90 for 90 seconds ago"
         ) from None
-    return int((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
 def require_one(batch: int | None, at: str | None) -> None:

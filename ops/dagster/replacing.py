@@ -4,21 +4,29 @@ As in `ops.dagster.project`, the code never comes from a run's configuration.
 """
 
 from collections.abc import Sequence
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 from pydantic import Field
 
+from ops.dagster import markdown
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
+from ops.dagster.links import launchpad_link
 from ops.dagster.project import project_folder, reload_location
 from ops.dagster.reported import table
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import progress_log, tag_run
+from ops.dagster.times import AN_EXAMPLE, time_ms
 from ops.machine.environment import settings_now
-from pipelines.metastore.registry import RUNNING
+from pipelines.config.settings import Settings
+from pipelines.metastore.registry import RUNNING, Registry
 from pipelines.plan.replacement import QueryChange
 from statestore.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from ops.project.manifest import Entry
 
 REPLACE_OP = "replace"
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "3600"}
@@ -30,6 +38,19 @@ class ReplaceConfig(dg.Config):
 
     pipeline: str = Field(description="Name of a deployed pipeline that the pipelines.toml of `project_dir` lists.")
     dry_run: bool = Field(default=False, description="Only show what would become of each query and store.")
+    compare_rows: bool = Field(
+        default=False,
+        description="With `dry_run`: run both revisions of a script on recent input, and compare their rows.",
+    )
+    downstream: bool = Field(default=False, description="Also compare the queries that stream from its Delta tables.")
+    call: list[str] = Field(
+        default=[],
+        description="The queries whose functions the comparison may call, each as [PIPELINE.]QUERY. What they do through "
+        "Python's own clients really happens.",
+    )
+    since: str = Field(
+        default="", description=f"Compare from the last restore point before this time, as in {AN_EXAMPLE}."
+    )
 
 
 @dg.op(name=REPLACE_OP, description="Gives a pipeline the code in the project, and keeps its offsets and state.")
@@ -50,7 +71,15 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
             hint = f"add a table [{name}] with its `file` to {folder / MANIFEST}"
             raise InvalidInput("the project does not list this pipeline", pipeline=name, hint=hint)
         changes: Sequence[QueryChange]
+        if config.compare_rows:
+            return _compare_rows(context, config, folder, entry, settings, registry)
+        if config.downstream or config.call or config.since:
+            raise InvalidInput("`downstream`, `call` and `since` need `compare_rows`")
         if config.dry_run:
+            if entry.is_script:
+                rows = {"pipeline": name, "dry_run": True, "compare_rows": True, "downstream": True}
+                link = f"[Compare the rows]({launchpad_link(replace_pipeline.name, REPLACE_OP, rows)})"
+                context.add_output_metadata({"rows": dg.MetadataValue.md(f"{link} of both revisions on recent input.")})
             changes = entry_changes(folder, name, entry, settings, registry)
             _log(context, changes)
             require_replaceable(settings, registry, name, changes, entry.allow_differences)
@@ -74,6 +103,34 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
         {"result": result, "revision": revision, "changes": table(map(_row, changes), _COLUMNS)}
     )
     return {"pipeline": name, "result": result, "revision": revision, "changes": [each.to_json() for each in changes]}
+
+
+def _compare_rows(
+    context: dg.OpExecutionContext,
+    config: ReplaceConfig,
+    folder: Path,
+    entry: Entry,
+    settings: Settings,
+    registry: Registry,
+) -> dict[str, Any]:
+    """Like `deploy --preview`, but without samples. The run fails unless the verdict is "same"."""
+    from ops.project.apply import script_request
+    from ops.scripts.preview import Options, preview_script
+    from ops.scripts.preview_text import preview_lines
+    from pipelines.compare.verdict import SAME
+
+    if not (config.dry_run and entry.is_script):
+        raise InvalidInput("`compare_rows` needs `dry_run`, and a PySpark script", pipeline=config.pipeline)
+    request = script_request(folder, config.pipeline, entry, True)
+    options = Options(time_ms("since", config.since), config.downstream, tuple(config.call))
+    report = preview_script(request, options, settings, registry, progress_log(context), has_samples=False)
+    text = "\n".join(preview_lines(report))
+    context.log.info(text)
+    metadata = {"result": f"preview: {report['verdict']}", "rows": dg.MetadataValue.md(markdown.block(text))}
+    if report["verdict"] != SAME:
+        raise dg.Failure(f"The preview's verdict is: {report['verdict']}. Nothing was deployed.", metadata=metadata)
+    context.add_output_metadata(metadata)
+    return report
 
 
 def _row(change: QueryChange) -> dict[str, str | int]:

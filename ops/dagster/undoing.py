@@ -5,7 +5,6 @@ A run is a preview unless `confirm` repeats the pipeline's name. The preview's p
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import dagster as dg
@@ -19,6 +18,7 @@ from ops.dagster.links import REVERT_JOB, REVERT_OP, REWIND_JOB, REWIND_OP, laun
 from ops.dagster.project import log_reload
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import progress_log, tag_run
+from ops.dagster.times import AN_EXAMPLE, time_ms
 from ops.machine.environment import settings_now
 from pipelines.metastore.registry import PipelineDefinition
 from statestore.errors import InvalidInput
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 # The time of a rewind grows with the state.
 _TAGS = {"rollforward/managed": "true", "dagster/max_retries": "0", "dagster/max_runtime": "86400"}
-_AN_EXAMPLE = '"2026-03-01 14:00"'
 
 
 class ConfirmedConfig(dg.Config):
@@ -56,7 +55,7 @@ class RewindConfig(ConfirmedConfig):
     """Options of the job that rewinds a pipeline. Without a time or a revision, it finishes an interrupted rewind."""
 
     at: str = Field(
-        default="", description=f"The time to go back to, as in {_AN_EXAMPLE}. UTC, unless it has an offset."
+        default="", description=f"The time to go back to, as in {AN_EXAMPLE}. UTC, unless it has an offset."
     )
     before_revision: int = Field(default=0, description="Go back to the deploy of this revision, instead of a time.")
     revert: bool = Field(default=False, description="Also deploy the code from before `before_revision`.")
@@ -107,12 +106,12 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
 
     with _working(context, config) as work:
         row = work.definition()
-        target = _time_ms(config.at), config.before_revision or None, config.revert
+        target = time_ms("at", config.at), config.before_revision or None, config.revert
         named = tuple(config.queries), tuple(config.allow_differences)
         tables = tuple(config.writes), tuple(config.allow_lost_edits)
         request = Request(*target, config.allow_repeats, *named, config.downstream, config.previewed_plan, *tables)
         if not request.has_target and row.rewind is None:
-            raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {_AN_EXAMPLE}, or `before_revision`")
+            raise InvalidInput("the rewind has no target", hint=f"set `at`, as in {AN_EXAMPLE}, or `before_revision`")
         if not config.confirm:
             if config.stop:
                 _stop_for_preview(context, Rewind(request), work)
@@ -162,17 +161,6 @@ def _working(context: dg.OpExecutionContext, config: ConfirmedConfig) -> Iterato
         if config.confirm not in ("", name):
             raise InvalidInput("confirm is not the pipeline's name", pipeline=name, hint="leave it empty for a preview")
         yield Work(settings, registry, name, progress_log(context), on_reload)
-
-
-def _time_ms(text: str) -> int | None:
-    """Unlike the command, this takes no relative time, which would move between the preview and its confirmation."""
-    if not text:
-        return None
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        raise InvalidInput("`at` is not a time", at=text[:80], hint=f"write it as in {_AN_EXAMPLE}") from None
-    return int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000)
 
 
 def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object) -> dict[str, object]:

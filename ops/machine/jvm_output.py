@@ -12,6 +12,7 @@ from pipelines.host.child import Child
 
 _START_UP = re.compile(
     rb"WARNING: Using incubator modules: "
+    rb"|WARNING: package sun\.security\.action not in java\.base"
     rb"|Using Spark's default log4j profile: "
     rb"|Setting (default|Spark) log level to "
     rb"|To adjust logging level use sc\.setLogLevel"

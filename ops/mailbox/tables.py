@@ -22,7 +22,7 @@ LAUNCH, END, LOG, METRICS = "launch", "end", "log", "metrics"
 PLAN, VERIFY, SNAPSHOT, DELETE = "plan", "verify", "snapshot", "delete"
 DELETE_OLD = "delete-old"
 DOCTOR = "doctor"
-EXPORT = "export-state"
+EXPORT, PREVIEW = "export-state", "preview"
 PLAN_REWIND, REWIND, ABANDON_REWIND = "plan-rewind", "rewind", "abandon-rewind"
 PLAN_RECOVERY = "plan-recovery"
 # How long an unread answer is kept. Its caller may have died.

@@ -48,7 +48,7 @@ def apply_entry(
     """
     before, backfill = registry.find(name), entry.backfill_schedule()
     if entry.is_script:
-        request = dataclasses.replace(_request(folder, name, entry, replace), keeps_revert=True)
+        request = dataclasses.replace(script_request(folder, name, entry, replace), keeps_revert=True)
         done = deploy_script(request, settings, registry, on_progress, backfill=backfill)
         row, changed = done.row, done.changed
         for notice in done.notices:
@@ -83,7 +83,7 @@ def apply_entry(
 def entry_changes(folder: Path, name: str, entry: Entry, settings: Settings, registry: Registry) -> list[QueryChange]:
     """What replacing a deployed pipeline's code with that of its `pipelines.toml` entry would do to each query."""
     if entry.is_script:
-        return script_changes(_request(folder, name, entry, True), settings, registry)
+        return script_changes(script_request(folder, name, entry, True), settings, registry)
     return sql_file_changes(settings, registry, name, read_text(folder / entry.file))
 
 
@@ -97,7 +97,7 @@ def replace_entry(
     before = registry.pipeline(name)
     changes: Sequence[QueryChange]
     if entry.is_script:
-        done = deploy_script(_request(folder, name, entry, True), settings, registry, on_progress)
+        done = deploy_script(script_request(folder, name, entry, True), settings, registry, on_progress)
         changes = done.changes
         for notice in done.notices:
             on_progress(name, notice)
@@ -120,7 +120,8 @@ def _sql_warnings(sql: str, row: PipelineDefinition, settings: Settings, registr
     return [*notices_of(sql), *pipeline_warnings(sql, row.sql, settings), *deploy_warnings(row, registry)]
 
 
-def _request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
+def script_request(folder: Path, name: str, entry: Entry, replace: bool) -> Request:
+    """What `rollforward deploy` would be given for the entry of a script."""
     request = Request(
         name,
         (folder / entry.file).resolve(),

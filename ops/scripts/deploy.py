@@ -2,11 +2,11 @@
 
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import IO, cast
+from typing import IO, NamedTuple, cast
 
 import structlog
 
@@ -36,6 +36,7 @@ from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.replacement import QueryChange
+from pipelines.plan.stage import Stage
 from pipelines.script_runtime.queries.old_rows import has_undelivered, require_recomputable
 from pipelines.script_runtime.queries.unfinished import codes_in_use
 from pipelines.scripts.deployment import shared_variables, stored_code, variables
@@ -207,18 +208,24 @@ def dry_run_script(
     request: Request, settings: Settings, registry: Registry, keep: Keep | None = None
 ) -> tuple[Inspection, list[QueryChange]]:
     """What a deploy with `--replace` would store, and its `script_changes`."""
-    body = current_body(settings, registry, require_name(request.pipeline, "pipeline"))
-    if body["sql"]:
+    if current_body(settings, registry, require_name(request.pipeline, "pipeline"))["sql"]:
         require_same_code(request.pipeline, None, {})
     found = _inspect(replace(request, replaces=True, is_dry_run=True), with_spark(settings), registry, keep=keep)
+    changes = checked_changes(request, found, settings, registry)
+    notices = (*found.notices, *function_warnings(registry, request.pipeline, found.script))
+    return replace(found, notices=notices), changes
+
+
+def checked_changes(request: Request, found: Inspection, settings: Settings, registry: Registry) -> list[QueryChange]:
+    """The `script_changes` for what an inspection has `found`. Raises what a deploy would before it stores them."""
+    body = current_body(settings, registry, request.pipeline)
     stored_code.require_readable(settings, registry, request.pipeline, Bundle.read(found.archive))
     fresh = fresh_queries(body, found.script.to_json())
     _require_recomputable(request, settings, registry, fresh)
     changes = job_changes(request.pipeline, body, found.stages, fresh)
     if (before := registry.find(request.pipeline)) is not None:
         require_replays_unmerged(before, body, changes, settings)
-    notices = (*found.notices, *function_warnings(registry, request.pipeline, found.script))
-    return replace(found, notices=notices), changes
+    return changes
 
 
 def _fresh_names(request: Request, deployed: Script | None, stored: Iterable[str]) -> tuple[str, ...]:
@@ -256,9 +263,23 @@ def _result(child: Child, request: Request) -> Inspection:
         raise InvalidInput(message, file=request.script, exit_code=ended.exit_code) from None
 
 
-def _inspect(
-    request: Request, settings: Settings, registry: Registry, spool: IO[bytes] | None = None, keep: Keep | None = None
-) -> Inspection:
+class Inspecting(NamedTuple):
+    """What a process needs to inspect a script. The first four are as for an `InspectWorker`.
+
+    saved: the variables of the last deploy.
+    own: the service's variables.
+    """
+
+    request: Request
+    deployed: Script | None
+    stored: Mapping[str, Sequence[Stage]]
+    waiting: Collection[str]
+    saved: Mapping[str, str]
+    own: Mapping[str, str]
+
+
+def prepare_inspection(request: Request, settings: Settings, registry: Registry) -> Inspecting:
+    """Look up the deployed pipeline, and download the request's files. Raises `RollforwardError`."""
     before = registry.find(request.pipeline)
     deployed = None if before is None or before.script is None else Script.from_json(before.script)
     chains = {} if before is None else deployed_chains(before)
@@ -272,12 +293,18 @@ def _inspect(
         kept = (stages for name, stages in stored.items() if name not in request.start_fresh)
         require_readable_state(deployed, chain.from_iterable(kept))
     request = with_downloads(request, settings)
-    descriptor = None if spool is None else spool.fileno()
     saved = {} if deployed is None else _saved_variables(settings, request.pipeline, deployed)
     if deployed is not None and not deployed.time_zone:
         deployed = replace(deployed, time_zone=saved.get(TZ, ""))
     # It is not known yet whether the script uses Delta.
-    own = driver_environment(with_delta_archive(settings))
+    return Inspecting(request, deployed, stored, waiting, saved, driver_environment(with_delta_archive(settings)))
+
+
+def _inspect(
+    request: Request, settings: Settings, registry: Registry, spool: IO[bytes] | None = None, keep: Keep | None = None
+) -> Inspection:
+    request, deployed, stored, waiting, saved, own = prepare_inspection(request, settings, registry)
+    descriptor = None if spool is None else spool.fileno()
     environment = {**saved, **own}
     with ExitStack() as stack:
         child = stack.enter_context(

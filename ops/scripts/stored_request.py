@@ -28,7 +28,7 @@ def stored_request(
     """
     assert row.script is not None
     bundle = stored_code.load(settings, registry, row.name, revision.code)
-    changed = _changed_files(bundle)
+    changed = changed_files(bundle)
     _require_accepted(row, changed, allow_differences)
     return Request(
         row.name,
@@ -53,11 +53,11 @@ def stored_request(
 def require_same_files(row: PipelineDefinition, request: Request) -> None:
     """Repeat the check of the data files of a `stored_request`."""
     assert request.stored is not None
-    _require_accepted(row, _changed_files(request.stored), request.allow_differences)
+    _require_accepted(row, changed_files(request.stored), request.allow_differences)
 
 
-def _changed_files(bundle: Bundle) -> list[str]:
-    """A script reads a data file's stored copy only where the file itself is missing."""
+def changed_files(bundle: Bundle) -> list[str]:
+    """The data files that have other content on this machine. A script reads a stored copy only where its file is missing."""
     files = bundle.data_files.items()
     return [str(path) for name, path in files if path.is_file() and path.read_bytes() != bundle.contents[name]]
 

@@ -70,17 +70,18 @@ class HeldCheckpoint:
             reach("gap.without-metadata")
             files.move(NEW_METADATA, METADATA)
 
-    def plan(self, offsets: Sequence[str]) -> None:
-        """Add a batch that ends at these offsets. The last one, if there is any, must be committed."""
+    def plan(self, offsets: Sequence[str], time_ms: int | None = None) -> None:
+        """Add a batch that ends at these offsets, by default at the present time. Any earlier one must be committed."""
+        time_ms = time_ms or now_ms()
         if self._log.is_empty():
             if not self._files.query_id():
                 self._files.create(METADATA, json.dumps({"id": _NO_ID, HELD_ID: str(uuid.uuid4())}))
-            first = entry_before_first(first_batch_metadata(self._files.session, now_ms()), offsets)
+            first = entry_before_first(first_batch_metadata(self._files.session, time_ms), offsets)
             batch, version, metadata = 0, first.version, first.metadata
         else:
             last = self._log.planned()
             watermark_ms = CommittedBatch.read(self._files, last.batch).next_watermark_ms
-            times = {"batchWatermarkMs": watermark_ms, "batchTimestampMs": now_ms()}
+            times = {"batchWatermarkMs": watermark_ms, "batchTimestampMs": time_ms}
             batch, version, metadata = (
                 last.batch + 1,
                 last.version,

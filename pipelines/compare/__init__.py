@@ -11,5 +11,5 @@
     inputs       finds the input records of a row that differs
     verdict      turns all of that into the result for one query
 
-`ops/scripts/compare.py` runs each side in a process of its own.
+`ops/scripts/compare.py` runs each side in a process of its own. `preview` compares two revisions of a script instead.
 """

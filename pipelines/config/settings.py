@@ -220,6 +220,9 @@ class Settings(BaseSettings):
         description="Where a script's queries that run on Spark keep their checkpoints, unless the script names a "
         "location: a path or Hadoop URL that every machine can reach. Default: `<home>/checkpoints`.",
     )
+    preview_scratch_bytes: Annotated[int, Field(ge=1, le=_INT_MAX)] = Field(
+        10 * 1024**3, description="Disk space below `<home>/preview` that one `deploy --preview` may use."
+    )
     shared_dirs: list[Annotated[Path, AfterValidator(_absolute)]] = Field(
         [],
         description="Folders that every driver and Spark executor mounts under the same path. On a Spark cluster, a "

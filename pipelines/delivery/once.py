@@ -38,7 +38,8 @@ def run_once(engine: Engine, work: Work, *, name: str = "transaction", restore_d
     """
     batch = running_batch()
     if batch is None:
-        raise InvalidInput("run_once was called outside a foreachBatch function", hint="call it in that function")
+        hint = "call it in that function; in a preview, leave out --call"
+        raise InvalidInput("run_once was called outside a foreachBatch function", hint=hint)
     if batch.callback.observer is not None:
         batch.callback.observer.before_run_once()
     url = engine.url

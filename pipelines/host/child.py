@@ -127,8 +127,12 @@ class Child:
 
     def call(self, name: str, *arguments: object) -> Any:
         """After `result`, call a method of the worker, or of one of its attributes. Raises like `result`."""
-        self._send((name, arguments))
+        self.begin(name, *arguments)
         return self.result()
+
+    def begin(self, name: str, *arguments: object) -> None:
+        """Like `call`, but return at once. `result` then waits for the answer."""
+        self._send((name, arguments))
 
     def close(self) -> None:
         """Let the child clean up, and end it with all that it has started. This can be repeated."""

@@ -8,6 +8,8 @@ from typing import Any, Self
 
 # The details that have an outer exception's message, and Spark's error condition if neither message names it.
 WHILE, CONDITION = "while", "condition"
+# The detail that has the piece of SQL at which Spark has failed.
+EXPRESSION = "expression"
 # A message of Spark's begins with its error condition.
 NAMED_CONDITION = re.compile(r"\[([A-Z][A-Z0-9_.]*)\] ")
 _CHARS_MAX = 1_000

@@ -106,10 +106,12 @@ class Inspector:
     """Runs a PySpark script once at deploy time, without reading any records, to discover its streaming queries.
 
     For a pipeline that exists already, `deployed` is its script's description and `stored` has its queries' stages.
+    `work` is the folder for Spark's files, if not the usual one.
     """
 
     # False in a comparison, which stores nothing, and which rejects writes through the JVM by itself.
     _is_deploy = True
+    _context_class = ScriptContext
 
     def __init__(
         self,
@@ -119,6 +121,7 @@ class Inspector:
         deployed: Script | None,
         stored: Mapping[str, Sequence[Stage]],
         importing: Importing | None = None,
+        work: Path | None = None,
     ) -> None:
         self._import = ScriptImport(request, settings, deployed, stored, importing or Importing())
         self._request, self._settings, self._deployed, self._stored = request, settings, deployed, stored
@@ -130,7 +133,7 @@ class Inspector:
         self._given_tz: str | None = None
         self._jvm_tz: str | None = None
         self._jvm_zone = ""
-        self.work = spark_folder(settings.home, request.pipeline)
+        self.work = work or spark_folder(settings.home, request.pipeline)
         self._secrets, self._queries = variables.Secrets(), Queries(self._pause)
         self._notices: list[str] = []
         self._option_notices = list(request.notices)
@@ -139,7 +142,7 @@ class Inspector:
         self.creations = Creations(
             self._deletions, journal if self._is_deploy else None, keeps_empty=not request.is_dry_run
         )
-        self._context = ScriptContext(
+        self._context = self._context_class(
             *(settings, request.pipeline, self.work, self._secrets),
             jars=jars,
             archives=lambda: program.unpack(self._collect(), self.work / "code"),
@@ -309,9 +312,12 @@ class Inspector:
         self._files.watch()
         self._reads.watch()
         self._deletions.guard_python()
+        self._guard_jvm()
+        program.run_main(bundle, script)
+
+    def _guard_jvm(self) -> None:
         if self._is_deploy:
             guard_jvm(self._deletions, self.creations)
-        program.run_main(bundle, script)
 
     def _variables(self, bundle: Bundle) -> dict[str, str]:
         """The environment variables to save with a deployed script.

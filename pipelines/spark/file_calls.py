@@ -8,12 +8,12 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from py4j.java_gateway import JavaMember, JavaObject
+from py4j.java_gateway import JavaMember, JavaObject, is_instance_of
 from pyspark import SparkContext
 
 _DELETING = re.compile(r"delete\w*|fullyDelete\w*|rename|moveTo\w*Trash")
 _TESTING = ("exists", "isDirectory")
-_PATH, _FILE = "org.apache.hadoop.fs.Path", "java.io.File"
+_PATH, _FILE, _FILE_SYSTEM = "org.apache.hadoop.fs.Path", "java.io.File", "org.apache.hadoop.fs.FileSystem"
 # Gets a call's method, its arguments, the frame that makes it, and a function that runs it. To take the call over, it
 # returns a function that makes the result.
 Substitute = Callable[[JavaMember, tuple[Any, ...], FrameType, Callable[[], Any]], Callable[[], Any] | None]
@@ -21,14 +21,14 @@ Substitute = Callable[[JavaMember, tuple[Any, ...], FrameType, Callable[[], Any]
 
 def intercept_file_calls(
     caller_of_interest: Callable[[], FrameType | None],
-    skips_deletion: Callable[[str, bool, FrameType], bool],
+    skips_deletion: Callable[[str, bool, FrameType, bool], bool],
     on_missing: Callable[[str, FrameType], None],
     substitute: Substitute,
 ) -> None:
     """From now on, pass such calls to `skips_deletion` and `on_missing` if the first function finds their caller.
 
-    Both get a local path or a URL, and `skips_deletion` also whether that exists. Renaming a folder counts as deleting.
-    `substitute` first gets every call to the JVM.
+    Both get a local path or a URL, and `skips_deletion` also whether that exists, and whether the method is a
+    `FileSystem`'s own. Renaming a folder counts as deleting. `substitute` first gets every call to the JVM.
     """
     call = JavaMember.__call__
 
@@ -43,7 +43,7 @@ def intercept_file_calls(
         if member.name in _TESTING:
             if not files.exists(path):
                 on_missing(location, caller)
-        elif skips_deletion(location, files.exists(path), caller):
+        elif skips_deletion(location, files.exists(path), caller, _is_of_file_system(member)):
             return True
         return call(member, *arguments)
 
@@ -66,7 +66,13 @@ def _path_among(arguments: tuple[Any, ...]) -> Any:
     return None
 
 
+def _is_of_file_system(member: JavaMember) -> bool:
+    return isinstance(member.container, JavaObject) and is_instance_of(
+        SparkContext._gateway, member.container, _FILE_SYSTEM
+    )
+
+
 def _file_system(member: JavaMember, path: Any) -> Any:
-    if isinstance(member.container, JavaObject) and member.container.getClass().getName().endswith("FileSystem"):
+    if _is_of_file_system(member):
         return member.container
     return path.getFileSystem(SparkContext.getOrCreate()._jsc.hadoopConfiguration())

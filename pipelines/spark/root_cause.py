@@ -9,9 +9,9 @@ from typing import cast
 
 from pyspark.errors.exceptions.captured import CapturedException
 
-from pipelines.host.error_record import CONDITION, NAMED_CONDITION, WHILE, ErrorRecord
+from pipelines.host.error_record import CONDITION, EXPRESSION, NAMED_CONDITION, WHILE, ErrorRecord
 from pipelines.spark.errors import JavaError
-from pipelines.spark.user_frames import user_frames
+from pipelines.spark.user_frames import frames_at, user_frames
 from statestore.errors import RollforwardError, text_of
 
 _LAST_FRAME = re.compile(r'.*^ +File "[^\n]*", line \d+[^\n]*\n(?: [^\n]*\n)*(?=\S)', re.DOTALL | re.MULTILINE)
@@ -22,6 +22,12 @@ _DETAILS = re.compile(r"\n\s+at \S+\(|\n+JVM stacktrace:|\n+Driver stacktrace:|\
 _CLASS = re.compile(r"(?:[^\n]*\n: )?((?:[\w$<>]+\.)*)(_?[A-Z][\w$]*|(?<=\.)\w+)(?:: |:?$|:?\n)")
 # Spark ends a message with its code, and may underline a piece of the query below that.
 _SQL_STATE = re.compile(r"\s+SQLSTATE: \w{5}(\n== .*)?$", re.DOTALL)
+_MARKED_SQL = re.compile(
+    r"\n== SQL[^\n]*==\n(?:[^\n]*\n)*?(?P<text>[^\n]*)\n(?P<before> *)(?P<marks>\^+)$", re.MULTILINE
+)
+_DATAFRAME_CALL = re.compile(
+    r'\n== DataFrame ==\n"(?P<name>\w+)" was called from\n(?P<file>.+):(?P<line>\d{1,9})$', re.MULTILINE
+)
 # An exception's first line in a Java stack trace, or its message alone.
 _CONDITION = re.compile(rf"^(?:Caused by: |: )?(?:[\w.$]+: )?{NAMED_CONDITION.pattern}", re.MULTILINE)
 # These only say where the error was passed on.
@@ -48,8 +54,13 @@ def record_of(error: BaseException) -> ErrorRecord:
         return ErrorRecord(kind, text_of(error).strip(), frames=user_frames(error))
     chain = _chain(error)
     frames = user_frames(error, map(_message, chain))
-    root = _SQL_STATE.sub("", _root_cause(_last_text(chain)))
+    whole = _root_cause(_last_text(chain))
+    root = _SQL_STATE.sub("", whole)
+    if call := _DATAFRAME_CALL.search(whole):
+        frames += frames_at(call["file"], int(call["line"]), f"{call['name']}()")
     details = {WHILE: context} if (context := _context(chain, root)) and not frames else {}
+    if marked := _MARKED_SQL.search(whole):
+        details[EXPRESSION] = marked["text"][len(marked["before"]) :][: len(marked["marks"])]
     if (condition := _condition(chain)) and f"[{condition}]" not in root + details.get(WHILE, ""):
         details[CONDITION] = condition
     named = _CLASS.match(root)

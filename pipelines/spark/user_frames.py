@@ -20,6 +20,20 @@ def user_frames(error: BaseException, texts: Iterable[str] = ()) -> tuple[Frame,
     steps = traceback.walk_tb(error.__traceback__)
     found = [(frame.f_code.co_filename, line, frame.f_code.co_name) for frame, line in steps]
     found += [(file, int(line), name) for text in texts for file, line, name in _FRAME.findall(text)]
+    return _of_user(found)
+
+
+def current_user_frames() -> tuple[Frame, ...]:
+    """Those on this thread's stack, outermost first."""
+    return _of_user([(each.filename, each.lineno or 0, each.name) for each in traceback.extract_stack()])
+
+
+def frames_at(file: str, line: int, function: str) -> tuple[Frame, ...]:
+    """The frame of this line, if it is the user's."""
+    return _of_user([(file, line, function)])
+
+
+def _of_user(found: Iterable[tuple[str, int, str]]) -> tuple[Frame, ...]:
     return tuple(
         Frame(file, line, name, _source(file, line))
         # Spark quotes a traceback several times.

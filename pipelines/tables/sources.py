@@ -75,7 +75,8 @@ class TableStream:
         self.path = options["path"]
 
     @cached_property
-    def _log(self) -> DeltaLog:
+    def log(self) -> DeltaLog:
+        """That of its table."""
         own = {name: value for name, value in self._options.items() if name.startswith(FILE_SYSTEM_OPTIONS)}
         return DeltaLog(self._session, path=self.path, options=own)
 
@@ -92,9 +93,9 @@ class TableStream:
     def gaps_ahead(self, offset: TableOffset | None) -> list[Gap]:
         """The undone versions that the query has not passed, oldest first. Before its first batch, `offset` is None."""
         if offset is not None:
-            return [gap for gap in gaps_from(self._log, offset.version) if not gap.is_passed(offset)]
+            return [gap for gap in gaps_from(self.log, offset.version) if not gap.is_passed(offset)]
         first = self._starting_version()
-        return [] if first is None else gaps_from(self._log, first)
+        return [] if first is None else gaps_from(self.log, first)
 
     def has(self, offset: TableOffset) -> bool:
         """Whether the offset is of this table, and not of another, or of one that was here before."""
@@ -102,11 +103,11 @@ class TableStream:
 
     def table_id(self) -> str:
         """The id by which offsets name the table."""
-        return str(self._log.snapshot().metadata().id())
+        return str(self.log.snapshot().metadata().id())
 
     def read_until_ms(self, offset: TableOffset) -> int:
         """When the newest version that the query has read was written; 0 if that is not known."""
-        return delta.commit_time_ms(self._log.folder, offset.last_read) or 0
+        return delta.commit_time_ms(self.log.folder, offset.last_read) or 0
 
     def _starting_version(self) -> int | None:
         if (given := self._options.get(_VERSION, "").strip()).isdecimal():
@@ -115,7 +116,7 @@ class TableStream:
             return None
         time = F.unix_millis(F.lit(self._options[_TIMESTAMP]).try_cast("timestamp"))
         (at_ms,) = self._session.range(1).select(time).collect()[0]
-        return None if at_ms is None else delta.first_version_since(self._log, at_ms)
+        return None if at_ms is None else delta.first_version_since(self.log, at_ms)
 
 
 def undone_after(session: SparkSession, path: str, marked: int) -> tuple[str, int, bool] | None:

@@ -70,9 +70,16 @@ class Deletions:
         for module in (builtins, io):
             vars(module)["open"] = _Open(f"{module.__name__}:open", self)
 
-    def guard_hadoop(self, substitute: Substitute) -> None:
-        """From now on, skip the deletions through Hadoop's file systems, and the calls that `substitute` takes."""
-        intercept_file_calls(calling_user_frame, self._skips_deletion, self.note_missing, substitute)
+    def guard_hadoop(self, substitute: Substitute, *, is_sandboxed: bool = False) -> None:
+        """From now on, skip the deletions through Hadoop's file systems, and the calls that `substitute` takes.
+
+        is_sandboxed: those file systems delete nothing real, so their deletions are only recorded.
+        """
+
+        def skips(path: str, exists: bool, caller: FrameType, is_of_file_system: bool) -> bool:
+            return self._skips_deletion(path, exists and not (is_sandboxed and is_of_file_system), caller)
+
+        intercept_file_calls(calling_user_frame, skips, self.note_missing, substitute)
 
     def notices(self, command: str, mask: Callable[[str], str]) -> list[str]:
         """What this command has skipped, without the secrets that `mask` removes."""

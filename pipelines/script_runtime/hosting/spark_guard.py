@@ -5,6 +5,7 @@ A call that is no known read runs only if each of its targets is missing, or was
 
 import sys
 import traceback
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -40,35 +41,48 @@ def guard_jvm(deletions: Deletions, creations: Creations) -> None:
 
     What it creates is recorded in `creations`.
     """
-    guard = _SparkGuard(deletions, creations)
-    capture.guard_all(guard.write)
-    deletions.guard_hadoop(guard.substitute)
+    _CheckGuard(deletions, creations).install(deletions)
 
 
-class _SparkGuard:
-    def __init__(self, deletions: Deletions, creations: Creations) -> None:
-        self._deletions = deletions
-        self._creations = creations
+class SparkGuard(ABC):
+    """Finds the script's calls to the JVM that are not known to change nothing. A subclass runs or skips them."""
 
-    def write(self, write: Write) -> None:
-        """Run or skip a call of `DataFrame.write` or `writeTo`."""
+    def install(self, deletions: Deletions, *, is_sandboxed: bool = False) -> None:
+        """From now on, take such calls. `deletions` gets those of files, which run if Hadoop `is_sandboxed`."""
+        capture.guard_all(self._on_write)
+        deletions.guard_hadoop(self._substitute, is_sandboxed=is_sandboxed)
+
+    @abstractmethod
+    def _write(self, write: Write, place: str) -> None:
+        """Run or skip a call of `DataFrame.write` or `writeTo`, which is at this place in the script."""
+
+    @abstractmethod
+    def _call(
+        self,
+        session: SparkSession | None,
+        changes: Sequence[Change],
+        place: str,
+        run: Callable[[], Any],
+        substitute: Callable[[], Any],
+    ) -> Any:
+        """The result of `run` or of `substitute`, for any other call."""
+
+    def _before_stop(self) -> None:  # noqa: B027
+        """Called when the script stops its Spark context."""
+
+    def _on_write(self, write: Write) -> None:
         place = _calling_place()
         if not place or (write.table is None and write.format in _STORING_NOTHING):
             write.plain()
-            return
-        session, change = write.frame.sparkSession, _change_of(write)
-        if self._creations.keeps_empty:
-            change = replace(change, is_literal=is_literal(write.frame))
-        with self._creations.lock:
-            target = database_target(write) or target_of(session, change)
-            self._run_or_skip(session, [(change, target)], place, write.plain, lambda: None)
+        else:
+            self._write(write, place)
 
-    def substitute(
+    def _substitute(
         self, member: Any, arguments: tuple[Any, ...], caller: FrameType, run: Callable[[], Any]
     ) -> Callable[[], Any] | None:
         """A function that runs or skips a call to the JVM, unless that is known to change nothing."""
         if member.name == "stop" and caller.f_globals.get("__name__") == "pyspark.core.context":
-            self._creations.remove_with_session()
+            self._before_stop()
         is_direct = _is_direct(caller)
         if not (is_direct or member.name in METHODS) or not (place := _calling_place()):
             return None
@@ -78,6 +92,23 @@ class _SparkGuard:
         if call is None or not call.changes:
             return None
         return partial(self._call, call.session, call.changes, place, run, call.substitute)
+
+
+class _CheckGuard(SparkGuard):
+    def __init__(self, deletions: Deletions, creations: Creations) -> None:
+        self._deletions = deletions
+        self._creations = creations
+
+    def _before_stop(self) -> None:
+        self._creations.remove_with_session()
+
+    def _write(self, write: Write, place: str) -> None:
+        session, change = write.frame.sparkSession, change_of(write)
+        if self._creations.keeps_empty:
+            change = replace(change, is_literal=is_literal(write.frame))
+        with self._creations.lock:
+            target = database_target(write) or target_of(session, change)
+            self._run_or_skip(session, [(change, target)], place, write.plain, lambda: None)
 
     def _call(
         self,
@@ -155,7 +186,8 @@ def _destroys(change: Change, target: Target) -> bool:
     return change.effect.destroys or clears_folder
 
 
-def _change_of(write: Write) -> Change:
+def change_of(write: Write) -> Change:
+    """What a batch write would do."""
     if write.mode == "overwrite":
         effect = Effect.MODIFY if write.is_insert else Effect.REPLACE
     else:

@@ -14,6 +14,7 @@ import structlog
 from pyspark import SparkContext, SparkFiles
 
 from pipelines.script_runtime.hosting import program, stored_files
+from pipelines.script_runtime.hosting.deletions import Deletions
 from pipelines.scripts.deployment.bundle import FILES, OWN, Bundle
 from pipelines.scripts.deployment.time_zone import local_zone, use_zone
 from statestore.errors import Unavailable
@@ -21,6 +22,8 @@ from statestore.errors import Unavailable
 log = structlog.get_logger()
 # The path of the script's archive on the driver's machine.
 _ARCHIVE = "ROLLFORWARD_SCRIPT_ARCHIVE"
+# Set in a preview, whose workers must not delete, move or change files either.
+GUARDS_FILES = "ROLLFORWARD_GUARDS_FILES"
 
 
 def ship(context: SparkContext, archives: Sequence[Path], variables: Mapping[str, str] | None) -> None:
@@ -65,6 +68,8 @@ def enter() -> None:
         program.unpack_files(bundle, folder)
         _add_spark_files(bundle)
         program.use_stored(bundle, folder, [archive.parent])
+        if GUARDS_FILES in os.environ:
+            Deletions().guard_python()
     except Exception as error:
         raise Unavailable("a Spark worker cannot unpack the script", error=repr(error)) from None
 

@@ -38,10 +38,9 @@ def save(settings: Settings, pipeline: str, code: str, variables: Mapping[str, s
     """Store the variables of the script with this code hash, if sharing is enabled. Raises the storage's errors."""
     if not is_enabled(settings):
         return
-    name, nonce = _name(settings, pipeline, code), os.urandom(_NONCE_BYTES)
-    sealed = _cipher(settings).encrypt(nonce, json.dumps(dict(variables)).encode(), _FORMAT + name.encode())
+    name = _name(settings, pipeline, code)
     with closing(_objects(settings)) as objects:
-        objects.put(name, _FORMAT + nonce + sealed)
+        objects.put(name, _encrypted(settings, name, variables))
 
 
 def load(settings: Settings, pipeline: str, code: str) -> dict[str, str] | None:
@@ -51,14 +50,19 @@ def load(settings: Settings, pipeline: str, code: str) -> dict[str, str] | None:
     name = _name(settings, pipeline, code)
     try:
         with closing(_objects(settings)) as objects:
-            body = objects.get(name)
-        nonce, sealed = body[1 : 1 + _NONCE_BYTES], body[1 + _NONCE_BYTES :]
-        return dict(json.loads(_cipher(settings).decrypt(nonce, sealed, body[:1] + name.encode())))
+            return _decrypted(settings, pipeline, name, objects.get(name))
     except ObjectMissing:
         return None
-    except InvalidTag, ValueError:
-        hint = "use the variables_key of the deploy, or repeat the deploy with this one"
-        raise WrongKey("the script's stored variables cannot be decrypted", pipeline=pipeline, hint=hint) from None
+
+
+def sealed(settings: Settings, pipeline: str, variables: Mapping[str, str]) -> str:
+    """The variables as encrypted text, for a request to the pipeline's agent. Sharing must be enabled."""
+    return _encrypted(settings, _name(settings, pipeline, ""), variables).hex()
+
+
+def unsealed(settings: Settings, pipeline: str, text: str) -> dict[str, str]:
+    """The inverse of `sealed`. Raises `WrongKey`."""
+    return _decrypted(settings, pipeline, _name(settings, pipeline, ""), bytes.fromhex(text))
 
 
 def deployed_variables(settings: Settings, pipeline: str, script: Script) -> dict[str, str]:
@@ -80,6 +84,24 @@ def delete(settings: Settings, pipeline: str) -> None:
 
 def _name(settings: Settings, pipeline: str, code: str) -> str:
     return f"{pipeline}/variables/{settings.service}.{code[:16]}"
+
+
+def _encrypted(settings: Settings, name: str, variables: Mapping[str, str]) -> bytes:
+    nonce = os.urandom(_NONCE_BYTES)
+    return (
+        _FORMAT
+        + nonce
+        + _cipher(settings).encrypt(nonce, json.dumps(dict(variables)).encode(), _FORMAT + name.encode())
+    )
+
+
+def _decrypted(settings: Settings, pipeline: str, name: str, body: bytes) -> dict[str, str]:
+    nonce, encrypted = body[1 : 1 + _NONCE_BYTES], body[1 + _NONCE_BYTES :]
+    try:
+        return dict(json.loads(_cipher(settings).decrypt(nonce, encrypted, body[:1] + name.encode())))
+    except InvalidTag, ValueError:
+        hint = "use the variables_key of the deploy, or repeat the deploy with this one"
+        raise WrongKey("the script's stored variables cannot be decrypted", pipeline=pipeline, hint=hint) from None
 
 
 def _cipher(settings: Settings) -> AESGCM:

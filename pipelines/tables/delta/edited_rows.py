@@ -80,9 +80,14 @@ class EditedRows:
             return possible
 
     def _rows(self, files: Sequence[File]) -> DataFrame:
-        actions = sql_object("delta.actions.Action")
-        added = [actions.fromJson(json.dumps({"add": _as_added(file)})) for file in files]
-        return DataFrame(self._log.java.createDataFrame(self._snapshot, seq(added), False, option()), self._log.session)
+        return rows_in(self._log, self._snapshot, files)
+
+
+def rows_in(log: DeltaLog, snapshot: Any, files: Sequence[File]) -> DataFrame:
+    """The rows of these files, without those that their deletion vectors name, and with the snapshot's columns."""
+    actions = sql_object("delta.actions.Action")
+    added = [actions.fromJson(json.dumps({"add": _as_added(file)})) for file in files]
+    return DataFrame(log.java.createDataFrame(snapshot, seq(added), False, option()), log.session)
 
 
 def row_hash(rows: DataFrame) -> Column:

@@ -33,6 +33,10 @@ EXCEPTIONS = {
     "apply --replace": "it is a `deploy --replace` of each changed entry; tests/integration/ops/test_project.py",
     "clone --allow-custom-writes": "it needs a script's clone; tests/nightly/pipelines/admin/test_script_clones.py",
     "deploy --start-fresh": "it needs two more JVMs; tests/nightly/pipelines/scripts/test_start_fresh.py",
+    **dict.fromkeys(
+        (f"deploy {flag}" for flag in ("--preview", "--downstream", "--call", "--since")),
+        "each preview takes two JVMs or more; tests/nightly/journeys/test_preview.py and ops/test_preview.py",
+    ),
     "deploy --on-error": "it needs a failing script; tests/nightly/pipelines/scripts/test_deployed_errors.py",
 }
 

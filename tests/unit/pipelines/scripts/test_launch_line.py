@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from ops.cli import deploy_script
 from ops.cli.main import app
-from ops.project.apply import _request
+from ops.project.apply import script_request
 from ops.project.manifest import read_manifest
 from pipelines.config.settings import Settings
 from pipelines.script_runtime.hosting.context import ScriptContext
@@ -145,7 +145,7 @@ def test_a_manifest_makes_the_request_of_the_command_line(deploy, tmp_path, fiel
     options = "--conf spark.a=1 --py-files lib.zip"
     backfills = 'idempotent = ["q"]\nbackfill_into = { r = "t" }\nwrites = { q = ["a", "b"] }\nreads = { q = ["c"] }'
     (tmp_path / "pipelines.toml").write_text(f'[p]\n{field}\nspark_submit = "{options}"\n{backfills}')
-    request = _request(tmp_path, "p", read_manifest(tmp_path)["p"], False)
+    request = script_request(tmp_path, "p", read_manifest(tmp_path)["p"], False)
     assert request.entry == entry
     assert vars(request) | {"directory": None} == vars(
         deploy(f"{options} {words} --idempotent Q --backfill-into r=t --writes Q=b,a --reads q=c")
@@ -162,7 +162,7 @@ def test_a_script_and_its_files_may_be_local_uris(deploy, tmp_path, scheme):
     request = deploy(f"--py-files {root}/lib.zip --files {root}/a.json {root}/my%20job.py")
     assert deploy("--py-files lib.zip --files a.json 'my job.py'") == request
     (tmp_path / "pipelines.toml").write_text(f'[p]\nfile = "{root}/my%20job.py"')
-    assert request.script == _request(tmp_path, "p", read_manifest(tmp_path)["p"], False).script
+    assert request.script == script_request(tmp_path, "p", read_manifest(tmp_path)["p"], False).script
 
 
 def test_a_remote_file_is_to_be_downloaded_and_its_url_is_not_shown(deploy, tmp_path):

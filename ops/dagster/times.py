@@ -1,0 +1,18 @@
+"""The times in a run's configuration."""
+
+from pipelines.config.times import parse_time
+from statestore.errors import InvalidInput
+
+AN_EXAMPLE = '"2026-03-01 14:00"'
+
+
+def time_ms(field: str, text: str) -> int | None:
+    """None if the field is empty. Unlike the command, this takes no relative time, which would move when a run is repeated."""
+    if not text:
+        return None
+    try:
+        return int(parse_time(text).timestamp() * 1000)
+    except ValueError, OverflowError:
+        raise InvalidInput(
+            f"`{field}` is not a time", **{field: text[:80]}, hint=f"write it as in {AN_EXAMPLE}"
+        ) from None
