@@ -126,7 +126,10 @@ def _compare_rows(
     report = preview_script(request, options, settings, registry, progress_log(context), has_samples=False)
     text = "\n".join(preview_lines(report))
     context.log.info(text)
-    metadata = {"result": f"preview: {report['verdict']}", "rows": dg.MetadataValue.md(markdown.block(text))}
+    metadata: dict[str, Any] = {
+        "result": f"preview: {report['verdict']}",
+        "rows": dg.MetadataValue.md(markdown.block(text)),
+    }
     if report["verdict"] != SAME:
         raise dg.Failure(f"The preview's verdict is: {report['verdict']}. Nothing was deployed.", metadata=metadata)
     context.add_output_metadata(metadata)

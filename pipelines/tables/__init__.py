@@ -7,7 +7,8 @@
     local     reads a table without Spark
     owner     who has written a commit
     marks     what a sink holds at a restore point
-    summary   a table's columns, last commit and row count; `written` reads those of a query's tables
+    summary   a table's columns, last commit and row count; `written` reads those of a query's tables, and
+              `net_changes` the rows that one has gained and lost in a preview
     slices    the rows that a backfill replaces, by their `time_column`
     writes    what the appends of a `foreachBatch` function share
     arrow     writes Parquet files from Arrow, for a file sink or a Delta table

@@ -3,6 +3,7 @@
 An index is the JVM's `FileIndex` in a plan.
 """
 
+import json
 import math
 import re
 from collections.abc import Collection, Mapping
@@ -16,6 +17,7 @@ from pipelines.config.masking import without_secrets
 from pipelines.spark.errors import CALL_ERRORS
 from pipelines.spark.hadoop import Folder
 from pipelines.tables.delta import source as delta
+from pipelines.tables.delta.file_changes import rows_of
 from pipelines.tables.delta.log import CommitCache as CommitCache
 from pipelines.tables.delta.log import DeltaLog, existing_log
 from pipelines.tables.delta.log import needs_name as needs_name
@@ -104,6 +106,18 @@ class TableStream:
     def table_id(self) -> str:
         """The id by which offsets name the table."""
         return str(self.log.snapshot().metadata().id())
+
+    def newest_version(self) -> int:
+        """That of its table."""
+        return int(self.log.snapshot().version())
+
+    def records(self, start: TableOffset, end: TableOffset) -> int:
+        """The rows that the commits between two offsets have added, according to the log, or all if it starts with those."""
+        if start.is_content:
+            return self.log.rows().count()
+        commits = self.log.contents(range(start.version, end.version))
+        actions = (json.loads(line) for _, lines in commits for line in (lines or b"").splitlines() if line.strip())
+        return sum(rows_of(each["add"]) or 0 for each in actions if each.get("add", {}).get("dataChange"))
 
     def read_until_ms(self, offset: TableOffset) -> int:
         """When the newest version that the query has read was written; 0 if that is not known."""

@@ -4,7 +4,6 @@ Each batch is part of one of `STEPS` steps. A step of a table that the side itse
 table had after its writer's same step, so that the records of one step reach the end of a chain together.
 """
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -17,7 +16,6 @@ from pipelines.compare.preview.case import STEPS, Start, Versions
 from pipelines.compare.preview.outputs import key_of
 from pipelines.scripts.compiler.catalyst.sources import logged_sources
 from pipelines.spark.hadoop import Folder
-from pipelines.tables.delta.file_changes import rows_of
 from pipelines.tables.sources import TableOffset, TableStream
 
 
@@ -61,11 +59,10 @@ class _Table:
     ) -> None:
         stream, offset = TableStream(session, options), TableOffset.in_line(line)
         assert offset is not None
-        self._log = stream.log
-        newest = int(self._log.snapshot().version())
+        self._stream = stream
         written = versions.get(key_of(Folder(session, stream.path).url()))
         if written is None:
-            count = newest + 1 - offset.version
+            count = stream.newest_version() + 1 - offset.version
             self._ends = [offset.version - 1 - (-count * (step + 1) // STEPS) for step in range(STEPS)]
         else:
             self._ends = list(written[1:])
@@ -96,11 +93,7 @@ class _Table:
     @property
     def records(self) -> int:
         """The rows that the commits after its start have added, according to the log."""
-        if self._first.is_content:
-            return self._log.rows().count()
-        commits = self._log.contents(range(self._first.version, self._offset.version))
-        actions = (json.loads(line) for _, lines in commits for line in (lines or b"").splitlines() if line.strip())
-        return sum(rows_of(each["add"]) or 0 for each in actions if each.get("add", {}).get("dataChange"))
+        return self._stream.records(self._first, self._offset)
 
 
 class Batches:

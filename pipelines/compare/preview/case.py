@@ -8,7 +8,7 @@ from typing import NamedTuple
 from pipelines.compare.case import Column, Offsets
 from pipelines.host.error_record import ErrorRecord
 from pipelines.scripts.deployment.definition import Inspection
-from pipelines.tables.delta.commit import FileId
+from pipelines.tables.net_changes import FileId
 from statestore.snapshots.points import RestorePoint
 
 # Enough for a watermark to advance, evict state and make rows late.

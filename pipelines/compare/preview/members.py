@@ -12,7 +12,7 @@ from pipelines.metastore.registry import PipelineDefinition, Registry
 from pipelines.scripts.deployment.definition import QueryRecord
 from pipelines.scripts.deployment.lineage import names_table, reads_table, started_queries, stream_readers
 from pipelines.tables.base import TABLES, Mark, is_of_function
-from pipelines.tables.delta.offsets import TableOffset
+from pipelines.tables.sources import TableOffset
 from pipelines.undo.points import mark_of, position_of
 from pipelines.undo.queries import RewindableQuery, queries_of
 from statestore.errors import InvalidInput

@@ -3,7 +3,6 @@
 No table is read whole. A Delta table's commits in the sandbox say which files it has gained and lost.
 """
 
-import json
 import re
 import threading
 import uuid
@@ -11,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
@@ -24,21 +22,17 @@ from pipelines.config.masking import without_secrets
 from pipelines.script_runtime.hosting.python_files import is_within
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.hadoop import Folder, glob_escaped
-from pipelines.spark.java import called
 from pipelines.spark.root_cause import summary
 from pipelines.spark.sandbox import Sandbox
 from pipelines.spark.scala import active
 from pipelines.tables.calls.changes import Change
 from pipelines.tables.catalog import describe_table
-from pipelines.tables.delta.commit import FileId
-from pipelines.tables.delta.edited_rows import rows_in
-from pipelines.tables.delta.log import DeltaLog, metadata_of
 from pipelines.tables.formats import is_file_format
+from pipelines.tables.net_changes import FileId, Layout, NetChanges
 from pipelines.tables.writer import Writer
 from pipelines.tables.writes.base import Write
 
 _COMMIT = re.compile(r"(.*)/_delta_log/(\d{20})\.json")
-_Files = dict[FileId, Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -149,22 +143,19 @@ class Outputs:
         if not commits:
             # The script has dropped it again.
             return None
-        actions = [json.loads(line) for each in commits for line in each.read_bytes().splitlines()]
-        added, removed = _net_files(actions)
-        log = DeltaLog(session, path=url)
-        final, pinned = log.snapshot(), int(commits[0].stem) - 1
-        is_redefined = pinned >= 0 and any("metaData" in each for each in actions)
-        earlier = called(log.java, "getSnapshotAt", pinned) if is_redefined else final
+        changes = NetChanges(session, url, commits)
 
         def export(output: Output, wanted: Collection[FileId]) -> None:
-            if added:
-                save_frame(output.rows, 0, rows_in(log, final, list(added.values())))
+            if changes.added:
+                save_frame(output.rows, 0, changes.added_rows())
             if wanted:
-                save_frame(output.removed_rows, 0, rows_in(log, earlier, [removed[each] for each in wanted]))
+                save_frame(output.removed_rows, 0, changes.removed_rows(wanted))
 
         self._exports[key] = export
-        output = self._at(key, _table_definition(final))
-        return replace(output, earlier=_table_definition(earlier) if pinned >= 0 else None, removed=frozenset(removed))
+        earlier = _table_definition(changes.earlier) if changes.earlier else None
+        return replace(
+            self._at(key, _table_definition(changes.layout)), earlier=earlier, removed=frozenset(changes.removed)
+        )
 
     def _plain(self, session: SparkSession, key: str, folder: _PlainFolder) -> Output:
         names = list(_data_files(self._sandbox().local_path(folder.url)))
@@ -201,21 +192,8 @@ def _definition(schema: StructType, layout: Mapping[str, str]) -> Definition:
     return Definition(tuple((each.name, each.dataType.simpleString()) for each in schema), layout)
 
 
-def _table_definition(snapshot: Any) -> Definition:
-    metadata = metadata_of(snapshot)
-    schema = StructType.fromJson(json.loads(metadata["schemaString"]))
-    return _definition(schema, {"partitions": "/".join(metadata["partitionColumns"])})
-
-
-def _net_files(actions: Collection[Mapping[str, Any]]) -> tuple[_Files, _Files]:
-    """The files that a table has gained through these actions of its log, and those that it has lost."""
-    added: _Files = {}
-    removed: _Files = {}
-    for action in actions:
-        for kind, listed, opposite in (("add", added, removed), ("remove", removed, added)):
-            if (file := action.get(kind)) is not None and opposite.pop(FileId.of(file), None) is None:
-                listed[FileId.of(file)] = file
-    return added, removed
+def _table_definition(layout: Layout) -> Definition:
+    return _definition(layout.schema, {"partitions": "/".join(layout.partitions)})
 
 
 def _data_files(folder: Path) -> Iterator[Path]:

@@ -59,7 +59,7 @@ from pipelines.spark.root_cause import record_of, summary
 from pipelines.spark.sandbox import Sandbox, add_agent, isolate_context, isolate_session
 from pipelines.spark.tuning import STATE_PARTITIONS
 from pipelines.spark.user_frames import current_user_frames, frames_at
-from pipelines.tables.delta.commit import FileId
+from pipelines.tables.net_changes import FileId
 from pipelines.tables.writer import Writer
 from statestore.errors import RollforwardError
 
