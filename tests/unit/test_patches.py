@@ -10,7 +10,7 @@ from tests import ROOT
 PACKAGES = ("infra", "ops", "pipelines", "statestore")
 PAGE = ROOT / "docs" / "internals" / "patches.md"
 PATCHING_CALL = re.compile(
-    r"(mock\.)?patch(\.object|\.multiple)?|.*\.(setAccessible|findVirtual)|sys\.(addaudithook|settrace|setprofile)"
+    r"(mock\.)?patch(\.object|\.multiple)?|.*\.(setAccessible|findVirtual|redefine)|sys\.(addaudithook|settrace|setprofile)"
     r"|(capture\.)?patch_writers|sys\.(meta_path|path_hooks)\.(insert|append)"
 )
 # These match a form of patching, but only set data.

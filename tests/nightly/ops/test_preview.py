@@ -6,6 +6,7 @@ from ops.dagster.replacing import replace_pipeline
 from ops.machine.environment import driver_environment
 from tests.journeys.topics import latest, send, topic_names
 from tests.support.agent import AgentWorld
+from tests.support.feed import create_topic
 
 SCRIPT = """
 import os
@@ -39,6 +40,7 @@ def test_an_agent_gives_counts_and_columns_but_no_values(world, unique, monkeypa
         return lambda: topic in topic_names(brokers) and latest(brokers, topic) == {"private": str(total)}
 
     write()
+    create_topic(brokers, unique, 1)
     has_first = produce(17)
     world.start()
     deploy = ("deploy", "job.py", "-p", unique)
