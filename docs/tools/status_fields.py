@@ -2,7 +2,8 @@
 
 from enum import StrEnum
 
-from ops.observability.verdict import Health, State
+from ops.observability.delays import Reason
+from ops.observability.states import Health, State
 from pipelines.metastore.progress import Trouble
 from statestore.errors import Fault
 from statestore.recovery.planner import Strategy
@@ -96,8 +97,22 @@ OBJECTS: dict[str, Fields] = {
         "behind": ("string", "The lag in words, such as `caught up`."),
         "lag": ("number", "The pipeline's `lag_offsets`."),
         "lag_s": ("number", "The pipeline's `lag_seconds`."),
+        "upstream": ("object", "Set if [input waits upstream](status.md#is-a-table-current), or if that is unknown."),
+        "undo": ("object", "Set while a rewind is running, and after one was interrupted."),
         "dead_letters": ("map", "The dead letters of the last 24 hours that need action, by reason."),
         "warnings": ("list", "The [standing warnings](status.md#standing-warnings), oldest first."),
+    },
+    "pipelines[].verdict.upstream": {
+        "pipeline": ("string", "The pipeline of the slowest query."),
+        "query": ("string", "That query."),
+        "reason": ("string", f"{_one_of(Reason)}."),
+        "is_certain": ("boolean", "Whether it is known to have unread input."),
+        "lag_s": ("number", "The age of the oldest input that has not arrived."),
+    },
+    "pipelines[].verdict.undo": {
+        "step": ("string", "The last step that it has begun."),
+        "run_id": ("string", "The id of its Dagster run, or empty."),
+        "is_running": ("boolean", "False if it was interrupted."),
     },
     "pipelines[].verdict.warnings[]": {
         "id": ("number", "The number by which `dismiss` ends it."),
@@ -200,6 +215,12 @@ OBJECTS: dict[str, Fields] = {
         "code": ("string", "The fingerprint of its SQL, or of its script's files and launch line."),
         "file": ("string", "The script's name."),
         "reverts_to": ("number", "The revision whose code it has deployed again."),
+        "git": ("object", "The commit, if it was deployed from a git checkout."),
+    },
+    "pipelines[].revisions[].git": {
+        "id": ("string", "The commit's hash."),
+        "is_modified": ("boolean", "Whether the checkout had changes, or untracked files of the job."),
+        "url": ("string", "Its page at the remote `origin`, without any login, or empty."),
     },
     "pipelines[].pending_change": {
         "operation": ("string", "`rescale`, `import` or `rewind`."),

@@ -70,7 +70,7 @@ class Verification:
     def summary(self) -> str:
         """The verification's outcome in a sentence or two, for the user."""
         if not self.verified:
-            why = "no complete store was found" if self.skipped else "no task has committed a batch yet"
+            why = "no complete store was found" if self.skipped else "no store of the engine has a committed batch"
             return f"Nothing was verified: {why}."
         keys = sum(one.keys for one in self.verified)
         text = f"Stores compared: {len(self.verified)}. Keys compared: {keys:,}. Stores that differ: {len(self.differing)}."

@@ -91,6 +91,7 @@ def deploy(
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
     from ops.actions.backfill import plans_of
     from ops.actions.earliest import check_start
+    from ops.actions.git_commit import commit_of
     from ops.actions.replace import require_replaceable, sql_file_changes
     from ops.undo.outlook import sql_outlooks
     from pipelines.backfill.scripts.declarations import with_declarations
@@ -167,7 +168,14 @@ def deploy(
             return
         before = registry.find(pipeline)
         row, changed = deploy_pipeline(
-            sql, pipeline, settings, registry, backfill=backfill, replaces=replace, allow_differences=accepted
+            sql,
+            pipeline,
+            settings,
+            registry,
+            backfill=backfill,
+            replaces=replace,
+            allow_differences=accepted,
+            git=commit_of(Path(file)),
         )
         if before is None:
             check_start(row, settings, registry)

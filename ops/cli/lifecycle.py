@@ -85,12 +85,16 @@ def stop(
 ) -> None:
     """Stop a pipeline after its current batch. It stays stopped until you start it."""
     from ops.drivers import control
+    from pipelines.metastore.progress import Trouble
 
     settings = settings_of_here()
     with registry_of(settings) as registry, progress(f"Stopping {pipeline}") as on_progress:
         registry.pipeline(pipeline)
         on_progress("driver", "finishing the current batch")
         stopped = control.stop(settings, registry, pipeline, timeout_s=timeout)
+        seen = control.status(registry, pipeline)
+    if stopped and seen.trouble == Trouble.NO_POINTS:
+        note(f"warning: {seen.error}. A rewind to now would take an earlier point.")
     if json:
         answer({"pipeline": pipeline, "stopped": stopped})
     else:

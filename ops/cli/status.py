@@ -26,7 +26,7 @@ def status(
     """Show the state of every pipeline, and of the local stack's processes if there is one.
 
     The records column is the number of input records read, summed over the pipeline's queries. The lag is the age of
-    the oldest unread record. If a pipeline needs attention, its cause and the next step follow the table.
+    the oldest record that has not reached it, and names the query upstream if it waits there. If a pipeline needs attention, its cause and the next step follow the table.
 
     Notes below the tables estimate the recovery from a lost disk, count dead letters by reason, name an unfinished
     rescale or import, and suggest another number of tasks where that would help.

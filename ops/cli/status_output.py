@@ -6,7 +6,7 @@ from ops.cli.dead_letter_counts import letters_text
 from ops.drivers.driver_status import standbys_text
 from ops.observability.details import PipelineDetails
 from ops.observability.report_text import report_text, wrapped
-from ops.observability.verdict import Health
+from ops.observability.states import Health
 from ops.terminal.output import duration, say, table, timestamp
 
 _Facts = dict[str, object]
@@ -95,7 +95,7 @@ def _standbys(pipeline: PipelineDetails) -> Iterator[_Facts]:
 def _query_lags(pipeline: PipelineDetails) -> Iterator[_Facts]:
     """The queries that have a watermark, late rows, or another lag than their pipeline."""
     queries = pipeline.verdict.lag.queries
-    lags_differ = len({each.text for each in queries}) > 1
+    lags_differ = len(set(map(pipeline.verdict.query_text, queries))) > 1
     for query in queries:
         if query.watermark_ms is not None or query.late_records or lags_differ:
             yield {
@@ -128,7 +128,7 @@ def _notes(pipeline: PipelineDetails) -> Iterator[str]:
         if query["undo_advice"]:
             yield query["undo_advice"]
     for text in (each.describe(name) for each in verdict.warnings):
-        if " ".join(text.split()) != verdict.cause:
+        if " ".join(text.split()) not in verdict.cause:
             yield f"Warning: {text}"
     if verdict.recovery:
         yield verdict.recovery
@@ -136,6 +136,8 @@ def _notes(pipeline: PipelineDetails) -> Iterator[str]:
         yield letters_text(name, sum(pipeline.letters.values()), pipeline.letters)
         if verdict.lag.late_records:
             yield f"List the late rows and their backfill with: rollforward dead-letters {name} --late"
-    for change in (pipeline.pending_change, pipeline.suggested_rescale, pipeline.suggested_one_task):
+    # The verdict has the progress of a rewind.
+    pending = pipeline.pending_change if verdict.undo is None else None
+    for change in (pending, pipeline.suggested_rescale, pipeline.suggested_one_task):
         if change is not None and not (verdict.health in _URGENT and change.text in verdict.cause):
             yield change.text

@@ -1,7 +1,5 @@
 """The job that backfills one time range of one query. Unlike a partition's launch dialog, a link can fill in its launchpad."""
 
-from datetime import UTC, datetime
-
 import dagster as dg
 from pydantic import Field
 
@@ -10,6 +8,8 @@ from ops.dagster.checks import keep_visible
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.partitions import results_of
+from ops.dagster.runs import tag_preview
+from ops.dagster.times import given_time_ms
 from ops.machine.environment import settings_now
 from pipelines.metastore.data_starts import DataStarts
 from pipelines.metastore.registry import Registry
@@ -32,7 +32,9 @@ class RangeConfig(BackfillConfig):
 def backfill_range(context: dg.OpExecutionContext, config: RangeConfig) -> None:
     """Backfill the range, and report that on the query's partitions."""
     with as_dagster_failure(), current(settings_now()) as registry:
-        period = _time_ms(config.start), _time_ms(config.end)
+        if config.dry_run:
+            tag_preview(context, config.pipeline)
+        period = given_time_ms("start", config.start), given_time_ms("end", config.end)
         if period[0] >= period[1]:
             raise InvalidInput("time range is empty", hint="`end` is not included, and must be later than `start`")
         pipeline = deployed(registry.pipeline(config.pipeline))
@@ -77,11 +79,3 @@ def backfill_and_report(
             context.instance, dg.AssetCheckResult(asset_key=result.key, check_name=CHECK, **check_fields(done))
         )
         context.log_event(dg.AssetCheckEvaluation(result.key, CHECK, **check_fields(done)))  # type: ignore[arg-type]
-
-
-def _time_ms(text: str) -> int:
-    try:
-        parsed = datetime.fromisoformat(text)
-    except ValueError:
-        raise InvalidInput("not a time", given=text[:100], hint="write it like 2026-03-01T10:00") from None
-    return int(parsed.replace(tzinfo=parsed.tzinfo or UTC).timestamp() * 1000)

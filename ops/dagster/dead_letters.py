@@ -27,8 +27,9 @@ from ops.dagster.reported import (
     version_tags,
 )
 from ops.machine.environment import settings_now
+from ops.observability.outcomes import letters_cause
 from ops.observability.runbooks import pointer
-from ops.observability.verdict import Verdict, letters_cause, verdicts
+from ops.observability.verdict import Verdict, verdicts
 from pipelines.config import names
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout

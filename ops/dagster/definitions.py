@@ -115,7 +115,7 @@ def _definitions(pipelines: list[Deployed], broken: list[Broken], settings: Sett
     archive, archive_schedules = archive_assets(pipelines, settings)
     owners = {pipeline.name: pipeline.owners for pipeline in pipelines}
     worked = [
-        *job_assets(pipelines),
+        *job_assets(pipelines, settings),
         *snapshot_assets(pipelines, settings),
         *backfill_assets(pipelines, starts),
         *archive,

@@ -4,9 +4,9 @@ Each result names its runbook. The checks change nothing. One that cannot be eva
 have been evaluated.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import dagster as dg
 
@@ -15,10 +15,10 @@ from ops.dagster.checks import Evaluation, keep_visible
 from ops.dagster.deployed import Deployed, opened
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.maintenance import scheduled
-from ops.dagster.outline import Result
 from ops.dagster.verification import sample_check
 from ops.machine.environment import settings_now
 from ops.observability.runbooks import pointer
+from ops.observability.verdict import verdicts
 from pipelines.config.settings import Settings
 
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 CHECKS = {
     "fresh": (
-        "The query has not stalled, and its next batch is at most `check_output_age_s_max` seconds overdue.",
+        "No input waits at this query or upstream of it because one is stopped, failing or past its lag limits.",
         "RollforwardCommitStalled",
     ),
     "lag": ("The lag is at most `check_lag_records_max` records.", "RollforwardLagHigh"),
-    "driver": ("A pipeline that should be running has a driver with a recent heartbeat.", "RollforwardDriverDown"),
+    "driver": ("The pipeline is not failing.", "RollforwardDriverDown"),
     "snapshot_age": (
         "Every batch is in a snapshot within `check_snapshot_age_s_max` seconds.",
         "RollforwardSnapshotOld",
@@ -41,14 +41,24 @@ CHECKS = {
     ),
     "dead_letters": ("The last 24 hours had at most `check_dead_letters_max` dead letters.", "RollforwardDeadLetters"),
 }
-# A query on Spark has no snapshots or dead letters.
-_CHECKS_ON_SPARK = ("fresh", "lag", "driver")
+# These come from the verdict. A query on Spark and the targets of a function have no others.
+_OF_VERDICT = ("fresh", "lag", "driver")
 LOOK_JOB, VERIFY_JOB = "check_health", "verify_sample"
 # A short Kafka timeout: tables are checked one at a time, and each would wait for it if Kafka is down.
 ANSWER_S = 10.0
 _HEALTH_DESCRIPTION = "Runs the health checks of every table and stream."
 _VERIFY_DESCRIPTION = "Compares a sample of every store with its changelog."
-_Tables = Mapping[dg.AssetKey, tuple[str, Result]]
+
+
+class _Table(NamedTuple):
+    """An asset's query, and the names of its checks."""
+
+    pipeline: str
+    query: str
+    checks: Collection[str]
+
+
+_Tables = Mapping[dg.AssetKey, _Table]
 
 
 def health_checks(
@@ -78,50 +88,69 @@ def health_checks(
     return [looks, verifies], [schedule, scheduled(verifying, "40 4 * * *", _VERIFY_DESCRIPTION)]
 
 
-def evaluations(settings: Settings, pipelines: Sequence[Deployed]) -> dict[str, Evaluation]:
-    """The health checks for a sensor: one evaluation for each table."""
+def verdict_evaluation(settings: Settings, pipelines: Sequence[Deployed]) -> Evaluation:
+    """For a sensor, the checks of all tables that come from the verdicts."""
     tables = _tables(pipelines)
 
-    def results(key: dg.AssetKey) -> list[dg.AssetCheckResult]:
-        return [_check_result(key, finding) for finding in _findings(settings, *tables[key])]
+    def results() -> Iterator[dg.AssetCheckResult]:
+        # Loading the definitions must not import the Kafka library.
+        from ops.observability.health import verdict_findings
+
+        with opened(settings) as registry:
+            found = verdicts(settings, registry) if tables else {}
+        for key, table in tables.items():
+            if table.pipeline in found:
+                findings = verdict_findings(settings, found[table.pipeline], table.query)
+                yield from (_check_result(key, finding) for finding in findings)
+
+    return Evaluation([dg.AssetCheckKey(key, name) for key in tables for name in _OF_VERDICT], results)
+
+
+def evaluations(settings: Settings, pipelines: Sequence[Deployed]) -> dict[str, Evaluation]:
+    """For a sensor, the other health checks: one evaluation for each table that has any."""
+
+    def results(key: dg.AssetKey, table: _Table) -> list[dg.AssetCheckResult]:
+        from ops.observability.health import store_findings
+
+        with opened(settings) as registry:
+            findings = store_findings(_impatient(settings), registry, table.pipeline, table.query)
+        return [_check_result(key, finding) for finding in findings]
 
     return {
-        key.to_user_string(): Evaluation(
-            [dg.AssetCheckKey(key, name) for name in _names(result)], partial(results, key)
-        )
-        for key, (_, result) in tables.items()
+        key.to_user_string(): Evaluation([dg.AssetCheckKey(key, name) for name in names], partial(results, key, table))
+        for key, table in _tables(pipelines).items()
+        if (names := [name for name in table.checks if name not in _OF_VERDICT])
     }
 
 
 def _tables(pipelines: Sequence[Deployed]) -> _Tables:
-    return {
-        pipeline.outline.keys.tables[result.name]: (pipeline.name, result)
-        for pipeline in pipelines
-        for result in pipeline.outline.results
-    }
+    found = {}
+    for pipeline in pipelines:
+        for result in pipeline.outline.results:
+            table = _Table(pipeline.name, result.name, _OF_VERDICT)
+            found[pipeline.outline.keys.tables[result.name]] = (
+                table._replace(checks=CHECKS) if result.stage_tasks else table
+            )
+            found |= dict.fromkeys(pipeline.outline.targets_of(result), table)
+    return found
 
 
-def _names(result: Result) -> Iterable[str]:
-    return CHECKS if result.stage_tasks else _CHECKS_ON_SPARK
+def _impatient(settings: Settings) -> Settings:
+    return settings.model_copy(update={"request_timeout_s": min(ANSWER_S, settings.request_timeout_s)})
 
 
-def _findings(settings: Settings, pipeline: str, result: Result) -> list[Finding]:
-    # Loading the definitions must not import the Kafka library.
+def _findings(settings: Settings, table: _Table) -> list[Finding]:
     from ops.observability.health import table_findings
-    from statestore.kafka.admin import Admin
 
-    settings = settings.model_copy(update={"request_timeout_s": min(ANSWER_S, settings.request_timeout_s)})
-    admin = Admin(settings.kafka_config())
     with opened(settings) as registry:
-        findings = table_findings(settings, registry, admin, pipeline, result.name)
-    return [finding for finding in findings if finding.check in _names(result)]
+        return table_findings(_impatient(settings), registry, table.pipeline, table.query)
 
 
 def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
     specs = [
         dg.AssetCheckSpec(name, asset=key, description=CHECKS[name][0])
-        for key, (_, result) in tables.items()
-        for name in _names(result)
+        for key, table in tables.items()
+        for name in table.checks
     ]
 
     @dg.multi_asset_check(name="look_after_tables", specs=specs, can_subset=True)
@@ -130,9 +159,9 @@ def _health_checks_of(tables: _Tables) -> dg.AssetChecksDefinition:
         with as_dagster_failure():
             settings, failures = settings_now(), Failures(context.log)
             for asset in sorted({asset for asset, _ in wanted}):
-                pipeline, result = tables[asset]
+                pipeline = tables[asset].pipeline
                 with failures.of(pipeline):
-                    for finding in _findings(settings, pipeline, result):
+                    for finding in _findings(settings, tables[asset]):
                         if (asset, finding.check) in wanted:
                             yield keep_visible(context.instance, _check_result(asset, finding))
                             if finding.error:

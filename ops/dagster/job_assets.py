@@ -14,14 +14,17 @@ from ops.dagster.catalogue import program_metadata
 from ops.dagster.deployed import Deployed, current, deployed
 from ops.dagster.failure import Failures, as_dagster_failure
 from ops.dagster.jobs import RECOVER_OP, START_TIMEOUT, STOP_OP, start_driver
-from ops.dagster.links import REWIND_JOB, REWIND_OP, launchpad_link, revisions_entry
+from ops.dagster.links import revisions_entry
 from ops.dagster.maintenance import SNAPSHOT_OP, snapshot_pipelines
+from ops.dagster.project import listed_pipelines
 from ops.dagster.replacing import REPLACE_OP, replace_pipeline
 from ops.dagster.rescaling import RESCALE_OP, rescale_pipeline
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import RECOVER_JOB, STOP_JOB
 from ops.dagster.verification import VERIFY_OP, VERIFY_PIPELINE_JOB
 from ops.machine.environment import settings_now
+from ops.observability.launchpad import REWIND_JOB, REWIND_OP, launchpad_link
+from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import set_desired_state
 from pipelines.metastore.registry import RUNNING
 
@@ -32,17 +35,18 @@ class StartConfig(dg.Config):
     timeout_s: float = Field(default=900.0, description=START_TIMEOUT)
 
 
-def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
+def job_assets(pipelines: Sequence[Deployed], configured: Settings) -> list[dg.AssetsDefinition]:
     """Build one Dagster multi-asset with an asset per pipeline. Materializing such an asset starts its pipeline."""
     by_key = {pipeline.outline.keys.job: pipeline for pipeline in pipelines}
     about = "Passes while the pipeline is running. It is an error if the pipeline is failing or stopped."
 
     if not by_key:
         return []
+    listed = listed_pipelines(configured)
 
     @dg.multi_asset(
         name="start_pipelines",
-        specs=[_spec(pipeline) for pipeline in pipelines],
+        specs=[_spec(pipeline, configured, is_listed=pipeline.name in listed) for pipeline in pipelines],
         check_specs=[dg.AssetCheckSpec(status.CHECK, asset=key, description=about) for key in by_key],
         can_subset=True,
     )
@@ -75,7 +79,7 @@ def job_assets(pipelines: Sequence[Deployed]) -> list[dg.AssetsDefinition]:
     return [start_pipelines]
 
 
-def _spec(pipeline: Deployed) -> dg.AssetSpec:
+def _spec(pipeline: Deployed, settings: Settings, *, is_listed: bool) -> dg.AssetSpec:
     one: dict[str, object] = {"pipeline": pipeline.name}
     stop = launchpad_link(STOP_JOB, STOP_OP, one)
     recover = launchpad_link(RECOVER_JOB, RECOVER_OP, one)
@@ -95,6 +99,14 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
         "replace": f"[Replace]({replace}) its code by the project's, or [Preview]({preview}) what that would do.",
         "rewind": f"[Rewind]({rewind}) it: enter a time as `at`. A preview comes first.",
     }
+    has_points, has_stores = settings.snapshot_config() is not None, pipeline.outline.has_stages
+    can_work = {
+        "snapshot": has_stores and has_points,
+        "verify": has_stores,
+        "rescale": any(not stage.stateless for stage in pipeline.stages),
+        "replace": is_listed,
+        "rewind": has_points,
+    }
     return dg.AssetSpec(
         pipeline.outline.keys.job,
         # The catalog shows a description as plain text, and on the asset's page it would push the status down.
@@ -103,7 +115,7 @@ def _spec(pipeline: Deployed) -> dg.AssetSpec:
         kinds={"spark"},
         skippable=True,
         metadata={
-            **{label: dg.MetadataValue.md(text) for label, text in operations.items()},
+            **{label: dg.MetadataValue.md(text) for label, text in operations.items() if can_work.get(label, True)},
             "code": program_metadata(pipeline.outline.program),
             status.REVISION: pipeline.revision,
             status.REVISIONS: revisions_entry(pipeline),

@@ -17,7 +17,7 @@ from ops.dagster.failure import as_dagster_failure
 from ops.dagster.recovery import StartupLogger, recover, report_restarts, spark_page
 from ops.dagster.recovery_watch import RecoveryWatch
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_run
+from ops.dagster.runs import LAUNCH_JOB, PRIORITIES, RECOVER_JOB, STOP_JOB, tag_preview, tag_run
 from ops.drivers import control
 from ops.drivers.claims import LAUNCHES, carrying_out, claim_for_run
 from ops.drivers.restarts import Action
@@ -171,6 +171,8 @@ def stop(context: dg.OpExecutionContext, config: StopConfig) -> dict[str, Any]:
 def recover_op(context: dg.OpExecutionContext, config: RecoverConfig) -> dict[str, Any]:
     """Diagnose the pipeline and replace its failed driver. `ops.dagster.recovery` has the steps."""
     tag_run(context, config.pipeline)
+    if config.dry_run:
+        tag_preview(context, config.pipeline)
     with as_dagster_failure():
         if config.report_only:
             return report_restarts(context, config.pipeline, reason=config.reason, timeout_s=config.timeout_s)

@@ -12,7 +12,7 @@ from ops.actions.handled_letters import handled_letters
 from ops.actions.late_rows import LateHour, late_hours
 from ops.dagster import markdown
 from ops.dagster.backfill_job import BACKFILL_JOB, BACKFILL_OP
-from ops.dagster.links import launchpad_link
+from ops.observability.launchpad import launchpad_link
 from ops.terminal.output import counted
 from pipelines.config.settings import Settings
 from pipelines.metastore.embedded import with_short_timeout

@@ -21,6 +21,7 @@ from ops.dagster.reported import (
     History,
     InstanceHistory,
     Reported,
+    failure_mark,
     materialization,
     sweep,
     without_numbers,
@@ -28,7 +29,8 @@ from ops.dagster.reported import (
 from ops.dagster.versions import batch_materializations
 from ops.machine.environment import settings_now
 from ops.observability.reaches import Reaches
-from ops.observability.verdict import NEVER_STARTED, Health, Verdict, verdicts
+from ops.observability.states import NEVER_STARTED, Health
+from ops.observability.verdict import Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import Registry
 
@@ -100,7 +102,7 @@ def _job_events(
     event = materialization(pipeline, key, verdict.state.value, status.job_metadata(pipeline, verdict, reach))
     values = {label: entry.value for label, entry in event.metadata.items()}
     differing = {label for label in {*values, *last.values} if values.get(label) != last.values.get(label)}
-    changed = bool(differing & {status.STATUS, status.STATE, status.DETAIL, status.ERROR, status.REVISION})
+    changed = bool(differing & {status.STATUS, status.STATE, status.DETAIL, status.ERROR, status.ALSO, status.REVISION})
     # The seconds change at every tick, and their rounded text in `behind` less and less often.
     # The links always differ with the component, which renames their jobs.
     lag_is_due = bool(differing - {status.LAG_SECONDS, status.UNDO, status.REACH}) and now - last.at >= LAG_EVERY_S
@@ -109,11 +111,13 @@ def _job_events(
         # Dagster draws every materialization as a success, so only a new cause gets one. The check shows the rest.
         cause = status.STATUS if verdict.failure is None else status.ERROR
         is_same = without_numbers(str(values.get(cause))) == without_numbers(str(last.values.get(cause)))
-        changed, lag_is_due = not is_same or status.REVISION in differing, False
+        changed, lag_is_due = not is_same or bool(differing & {status.REVISION, status.ALSO}), False
     # Dagster hides a check without a run that is stored in the same second as a run's materialization.
     after_run = check is not None and check.in_run
     # Dagster's own "Never materialized" is right for a pipeline that never ran.
     if (changed or lag_is_due or after_run) and (verdict.state != NEVER_STARTED or last.values):
+        if verdict.health is Health.FAILING:
+            yield failure_mark(event)
         yield event
     yield from _check_events(key, status.running_check(verdict), check)
 

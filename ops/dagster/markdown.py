@@ -11,6 +11,8 @@ Control characters are shown as escapes such as `\\x1b`. Dagster still makes a b
 
 import re
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+from urllib.parse import quote
 
 _LINE_BREAK = re.compile(r"\r\n|[\r\n]")
 _UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
@@ -18,6 +20,16 @@ _UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff
 _SYNTAX = re.compile(r"[\\`*\[\]<>&|~#!$]|(?<![A-Za-z0-9])_|_(?![A-Za-z0-9])|^[-+=:(]")
 _LIST_NUMBER = re.compile(r"^(\d+)([.)])")
 _BACKTICKS = re.compile("`+")
+
+
+class Link(NamedTuple):
+    """A cell of a `table`, or Markdown as a string."""
+
+    text: str
+    url: str
+
+    def __str__(self) -> str:
+        return f"[{text(self.text)}]({quote(self.url, safe=':/')})"
 
 
 def text(value: object) -> str:
@@ -54,7 +66,7 @@ def table(header: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
 
 
 def _row(cells: Sequence[object]) -> str:
-    return "| " + " | ".join(text(cell) for cell in cells) + " |"
+    return "| " + " | ".join(str(cell) if isinstance(cell, Link) else text(cell) for cell in cells) + " |"
 
 
 def _one_line(value: object) -> str:

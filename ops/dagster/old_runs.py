@@ -57,7 +57,10 @@ def delete_op(context: dg.OpExecutionContext, config: ClockConfig) -> int:
     count = delete_runs(context.instance, before=datetime.now(UTC) - timedelta(days=KEPT_DAYS))
     with opened(settings_now()) as registry:
         pipelines = displayable_pipelines(registry)
-    keys = [overview.KEY, *(key for pipeline in pipelines for key in pipeline.outline.keys.all())]
+    keys = [
+        overview.KEY,
+        *(key for pipeline in pipelines for key in (*pipeline.outline.keys.all(), *pipeline.outline.target_keys)),
+    ]
     keys += [result.key for pipeline in pipelines for result in results_of(pipeline, None)]
     checks = [dg.AssetCheckKey(key, name) for key in keys for name in _CHECKS]
     keys += [key for pipeline in pipelines for key in pipeline.outline.target_keys]

@@ -10,9 +10,10 @@ from typing import Any
 import dagster as dg
 
 from ops.dagster import markdown
-from ops.dagster.reported import Reported
+from ops.dagster.reported import AssetEvent, Reported, failure_mark
 from ops.dagster.status import ICONS, cause_markdown
-from ops.observability.verdict import NEVER_STARTED, Health, Verdict
+from ops.observability.states import NEVER_STARTED, Health
+from ops.observability.verdict import Verdict
 
 # No other key has a hyphen, so this one cannot clash with a topic's.
 KEY = dg.AssetKey("all-pipelines")
@@ -35,7 +36,7 @@ _COUNTED = {
 
 def overview_events(
     verdicts: Mapping[str, Verdict], jobs: Mapping[str, dg.AssetKey], last: Reported, *, now: float, every_s: float
-) -> Iterator[dg.AssetMaterialization]:
+) -> Iterator[AssetEvent]:
     """Yield the overview if it is due: at once if the summary has changed, and otherwise at most every `every_s`.
 
     `jobs` has the job asset of each pipeline that has one.
@@ -48,7 +49,12 @@ def overview_events(
     age_s = now - last.at
     if last.values.get(SUMMARY) != rows[SUMMARY] or age_s >= (REPEAT_S if last.values == rows else every_s):
         metadata: dict[str, Any] = {label: dg.MetadataValue.md(row) for label, row in rows.items()}
-        yield dg.AssetMaterialization(KEY, metadata=metadata)
+        event, failing = dg.AssetMaterialization(KEY, metadata=metadata), ICONS[Health.FAILING]
+        if any(
+            row.startswith(failing) and not last.values.get(name, "").startswith(failing) for name, row in rows.items()
+        ):
+            yield failure_mark(event)
+        yield event
 
 
 def _row(verdict: Verdict, job: dg.AssetKey | None) -> str:

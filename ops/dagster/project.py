@@ -3,7 +3,8 @@
 The folder comes from the settings, never from a run's configuration. Dagster has no login, and a deploy runs code.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -18,8 +19,9 @@ from ops.dagster.maintenance import TAGS
 from ops.dagster.run_launcher import require_lasting_machine
 from ops.dagster.runs import LAUNCH_JOB, PIPELINE_TAG, run_in_progress
 from ops.machine.environment import settings_now
+from ops.project.manifest import read_tables
 from pipelines.config.settings import Settings
-from statestore.errors import InvalidConfig
+from statestore.errors import InvalidConfig, RollforwardError
 
 # The wait and the start must fit into the launch job's hour.
 _SCHEDULED = {"reason": "its schedule", "rescale_wait_s": 2400.0, "waits_for_undo": True}
@@ -36,6 +38,13 @@ def project_folder(settings: Settings) -> Path:
     if settings.project_dir is None:
         raise InvalidConfig("no project is configured", hint="set project_dir, then restart Dagster")
     return settings.project_dir
+
+
+def listed_pipelines(settings: Settings) -> Collection[str]:
+    """The names in the project's `pipelines.toml`; none without a project, or if the file cannot be read."""
+    with suppress(RollforwardError, OSError):
+        return read_tables(project_folder(settings)).keys()
+    return ()
 
 
 def reload_location(context: dg.OpExecutionContext, settings: Settings) -> None:

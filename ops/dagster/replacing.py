@@ -13,13 +13,13 @@ from pydantic import Field
 from ops.dagster import markdown
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
-from ops.dagster.links import launchpad_link
 from ops.dagster.project import project_folder, reload_location
 from ops.dagster.reported import table
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import progress_log, tag_run
+from ops.dagster.runs import progress_log, tag_preview, tag_run
 from ops.dagster.times import AN_EXAMPLE, time_ms
 from ops.machine.environment import settings_now
+from ops.observability.launchpad import launchpad_link
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import RUNNING, Registry
 from pipelines.plan.replacement import QueryChange
@@ -66,6 +66,8 @@ def replace_op(context: dg.OpExecutionContext, config: ReplaceConfig) -> dict[st
 
     name, settings, on_progress = config.pipeline, settings_now(), progress_log(context)
     with as_dagster_failure(), current(settings) as registry:
+        if config.dry_run:
+            tag_preview(context, name)
         before, folder = registry.pipeline(name), project_folder(settings)
         if (entry := read_manifest(folder).get(name)) is None:
             hint = f"add a table [{name}] with its `file` to {folder / MANIFEST}"

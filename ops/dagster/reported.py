@@ -133,6 +133,14 @@ def materialization(
     return dg.AssetMaterialization(key, metadata={**metadata, DEPLOYED_AT: deployed_at}, tags=version_tags(version))
 
 
+def failure_mark(event: dg.AssetMaterialization) -> dg.AssetObservation:
+    """An observation to go before a materialization that reports a failure.
+
+    Dagster's list of events draws every materialization as a success, and only an observation with another icon.
+    """
+    return dg.AssetObservation(event.asset_key, "A failure has begun.", event.metadata)
+
+
 def table(rows: Iterable[dict[str, str | int]], columns: dict[str, str]) -> dg.MetadataValue[Any]:
     """A metadata table; `columns` maps names to types. Dagster shows its cells as plain text."""
     schema = dg.TableSchema([dg.TableColumn(name, kind) for name, kind in columns.items()])

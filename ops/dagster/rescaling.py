@@ -9,7 +9,7 @@ from ops.dagster.deployed import opened
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.project import reload_location
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import progress_log, tag_run
+from ops.dagster.runs import progress_log, tag_preview, tag_run
 from ops.machine.environment import settings_now
 from pipelines.config.settings import TASKS_MAX
 
@@ -38,6 +38,8 @@ def rescale_op(context: dg.OpExecutionContext, config: RescaleConfig) -> dict[st
     settings = settings_now()
     on_progress = progress_log(context)
     with as_dagster_failure(), opened(settings) as registry:
+        if config.dry_run:
+            tag_preview(context, name)
         proposal = plan_rescale(settings, registry, name, config.tasks, on_progress)
         expected = estimate(registry, proposal)
         notices = list(proposal.plan.notices)

@@ -12,7 +12,7 @@ from pydantic import Field
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import tag_run
+from ops.dagster.runs import tag_preview, tag_run
 from ops.drivers import control
 from ops.machine.environment import settings_now
 from pipelines.metastore.embedded import set_desired_state
@@ -57,7 +57,8 @@ def reset_op(context: dg.OpExecutionContext, config: ResetConfig) -> list[dict[s
     from ops.actions.reset import reset_all
 
     tag_run(context, config.pipeline)
-    dry_run = config.confirm != config.pipeline
+    if dry_run := config.confirm != config.pipeline:
+        tag_preview(context, config.pipeline)
     settings = settings_now()
     with as_dagster_failure(), current(settings) as registry:
         target = _target(config)
@@ -91,7 +92,8 @@ def bootstrap_op(context: dg.OpExecutionContext, config: BootstrapConfig) -> lis
     from ops.actions.reset import bootstrap_all
 
     tag_run(context, config.pipeline)
-    dry_run = config.confirm != config.pipeline
+    if dry_run := config.confirm != config.pipeline:
+        tag_preview(context, config.pipeline)
     settings = settings_now()
     with as_dagster_failure(), current(settings) as registry:
         if not dry_run:

@@ -19,6 +19,8 @@ from pipelines.host.processes import runs, started_of
 
 PIPELINE_TAG = "rollforward/pipeline"
 WORKER_TAG = "rollforward/worker"
+# A run with this tag and no worker does not count as work on its pipeline, so it delays no recovery.
+PREVIEW_TAG = "rollforward/preview"
 LAUNCH_JOB, STOP_JOB, RECOVER_JOB = "launch_pipeline", "stop_pipeline", "recover_pipeline"
 # In a Dagster with a run queue, these start before runs of the default priority, 0.
 PRIORITIES = {RECOVER_JOB: 10, LAUNCH_JOB: 5, STOP_JOB: 5}
@@ -61,6 +63,11 @@ def tag_run(context: dg.OpExecutionContext, pipeline: str) -> None:
     context.instance.add_run_tags(context.run_id, {PIPELINE_TAG: pipeline, WORKER_TAG: _this_process()})
 
 
+def tag_preview(context: dg.OpExecutionContext, pipeline: str, effect: str = "changes nothing") -> None:
+    """Tag the run as a preview for the pipeline, which Dagster's list of runs then shows."""
+    context.instance.add_run_tags(context.run_id, {PIPELINE_TAG: pipeline, PREVIEW_TAG: effect})
+
+
 def progress_log(context: dg.OpExecutionContext) -> Callable[[str, str], None]:
     """A function of (step, detail) that writes progress to the run's log, without repeating a line."""
     last = ""
@@ -80,6 +87,8 @@ def run_in_progress(instance: dg.DagsterInstance, pipeline: str, *, now: float |
     wanted = dg.RunsFilter(tags={PIPELINE_TAG: pipeline}, statuses=UNFINISHED)
     for record in instance.get_run_records(wanted, limit=20):
         run, worker = record.dagster_run, record.dagster_run.tags.get(WORKER_TAG)
+        if PREVIEW_TAG in run.tags and worker is None:
+            continue
         if worker is not None and not may_be_alive(worker):
             instance.report_run_failed(
                 run, message=f"The run's process ({worker}) died. A driver that it started keeps running."

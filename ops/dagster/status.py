@@ -15,15 +15,16 @@ from ops.dagster.reported_failures import ReportedFailures
 from ops.dagster.runs import PIPELINE_TAG, RECOVER_JOB, UNFINISHED
 from ops.drivers.driver_status import STOPPING, standbys_of, standbys_text
 from ops.observability.lag import QueryLag
-from ops.observability.report_text import cause_line, error_text, onset, wrapped
+from ops.observability.report_text import cause_line, error_text, further_causes, onset, wrapped
 from ops.observability.runbooks import pointer
-from ops.observability.verdict import FAILED, Health, Verdict, verdicts
+from ops.observability.states import FAILED, Health
+from ops.observability.verdict import Verdict, verdicts
 from ops.terminal.output import counted, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.registry import FINISHED, RUNNING, STOPPED, Registry
 
 CHECK = "running"
-ERROR = "error"
+ERROR, ALSO = "error", "also"
 STATUS, STATE, DETAIL, LAG, LAG_SECONDS = "status", "state", "detail", "lag", "lag seconds"
 REVISION, RUNNING_REVISION = "revision", "running revision"
 REVISIONS, UNDO, REACH = "revisions", "undo", "rewind reach"
@@ -64,8 +65,9 @@ def job_metadata(pipeline: Deployed, verdict: Verdict, reach: str = "") -> dict[
     metadata = {
         STATUS: dg.MetadataValue.md(status),
         ERROR: _error_block(verdict),
+        ALSO: " ".join(further_causes(verdict)) or None,
         "warnings": _warnings_block(verdict),
-        UNDO: undo_entry(pipeline),
+        UNDO: undo_entry(pipeline, verdict.undo),
         REACH: reach or None,
         "behind": verdict.lag_text,
         "recovery": verdict.recovery or None,
@@ -115,11 +117,12 @@ def running_check(verdict: Verdict) -> dict[str, Any]:
     """The result fields of the asset check `running`, which passes while the pipeline is running or finished.
 
     Dagster draws a materialized asset green unless a check has an error, so a stopped pipeline is one too. Throttling,
-    a stall, a failing write and rows that need a repair are warnings.
+    a stall, a failing write, an undo, a delay upstream and rows that need a repair are warnings.
     """
     is_failing = verdict.health is Health.FAILING
     is_error = is_failing or verdict.state in (STOPPING, STOPPED)
     is_held_up = verdict.fault is not None or bool(verdict.stalled or verdict.warnings) or verdict.has_failed_write
+    is_held_up |= verdict.is_behind or verdict.undo is not None
     return {
         "check_name": CHECK,
         "passed": verdict.state in (RUNNING, FINISHED) and not is_failing and not is_held_up,

@@ -7,9 +7,12 @@ AN_EXAMPLE = '"2026-03-01 14:00"'
 
 
 def time_ms(field: str, text: str) -> int | None:
-    """None if the field is empty. Unlike the command, this takes no relative time, which would move when a run is repeated."""
-    if not text:
-        return None
+    """The `given_time_ms`; None if the field is empty."""
+    return given_time_ms(field, text) if text else None
+
+
+def given_time_ms(field: str, text: str) -> int:
+    """Unlike the command, this takes no relative time, which would move when a run is repeated."""
     try:
         return int(parse_time(text).timestamp() * 1000)
     except ValueError, OverflowError:

@@ -14,12 +14,13 @@ from ops.actions.dagster_reload import Reload
 from ops.dagster import markdown
 from ops.dagster.deployed import current
 from ops.dagster.failure import as_dagster_failure
-from ops.dagster.links import REVERT_JOB, REVERT_OP, REWIND_JOB, REWIND_OP, launchpad_link
+from ops.dagster.links import commit_link
 from ops.dagster.project import log_reload
 from ops.dagster.run_launcher import require_lasting_machine
-from ops.dagster.runs import progress_log, tag_run
+from ops.dagster.runs import progress_log, tag_preview, tag_run
 from ops.dagster.times import AN_EXAMPLE, time_ms
 from ops.machine.environment import settings_now
+from ops.observability.launchpad import REVERT_JOB, REVERT_OP, REWIND_JOB, REWIND_OP, launchpad_link
 from pipelines.metastore.registry import PipelineDefinition
 from statestore.errors import InvalidInput
 
@@ -90,7 +91,7 @@ def revert_op(context: dg.OpExecutionContext, config: RevertConfig) -> dict[str,
         row = plan.row
         if not config.confirm:
             link = launchpad_link(REVERT_JOB, REVERT_OP, _confirmed(config, row.revision, to=plan.target.number))
-            _report_preview(context, plan.lines(), f"[Confirm the revert]({link})")
+            _report_preview(context, plan.lines(), f"[Confirm the revert]({link})", row)
             return plan.to_json()
         _before_change(context, row)
         revision = operation.run(work, plan).revision
@@ -104,7 +105,7 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
     from ops.operations.rewind import Rewind
     from ops.undo.plan import Request
 
-    with _working(context, config) as work:
+    with _working(context, config, stops=config.stop) as work:
         row = work.definition()
         target = time_ms("at", config.at), config.before_revision or None, config.revert
         named = tuple(config.queries), tuple(config.allow_differences)
@@ -132,7 +133,7 @@ def rewind_op(context: dg.OpExecutionContext, config: RewindConfig) -> dict[str,
             link = f"[Confirm the rewind{markdown.text(twice + lossy)}]({link})"
             if plan.loses_edits:
                 link += markdown.text(f", after you add `allow_lost_edits: [{', '.join(plan.loses_edits)}]` there")
-            _report_preview(context, plan.lines(), link, is_stopped=work.definition().awaits_undo)
+            _report_preview(context, plan.lines(), link, work.definition())
             return plan.to_json()
         _before_change(context, row, _downstream_of(work, row) if config.downstream else ())
         done = Rewind(request).run(work, config.previewed_revision or None)
@@ -147,7 +148,7 @@ def _stop_for_preview(context: dg.OpExecutionContext, operation: Rewind, work: W
 
 
 @contextmanager
-def _working(context: dg.OpExecutionContext, config: ConfirmedConfig) -> Iterator[Work]:
+def _working(context: dg.OpExecutionContext, config: ConfirmedConfig, *, stops: bool = False) -> Iterator[Work]:
     """What the run's operation works with. Raises `InvalidInput` if the run has a confirmation of another pipeline."""
     from ops.operations.work import Work
 
@@ -160,7 +161,11 @@ def _working(context: dg.OpExecutionContext, config: ConfirmedConfig) -> Iterato
         name = registry.pipeline(config.pipeline).name
         if config.confirm not in ("", name):
             raise InvalidInput("confirm is not the pipeline's name", pipeline=name, hint="leave it empty for a preview")
-        yield Work(settings, registry, name, progress_log(context), on_reload)
+        if config.confirm:
+            tag_run(context, name)
+        else:
+            tag_preview(context, name, "only stops the pipeline" if stops else "changes nothing")
+        yield Work(settings, registry, name, progress_log(context), on_reload, run_id=context.run_id)
 
 
 def _confirmed(config: ConfirmedConfig, revision: int | None, **planned: object) -> dict[str, object]:
@@ -180,17 +185,16 @@ def _downstream_of(work: Work, row: PipelineDefinition) -> list[PipelineDefiniti
 def _before_change(
     context: dg.OpExecutionContext, row: PipelineDefinition, others: Sequence[PipelineDefinition] = ()
 ) -> None:
-    """Keep the sensors away from the pipeline. The run may also start the `others`."""
+    """Check that the run can start the pipeline, and the `others`."""
     if any(each.is_wanted or each.awaits_undo for each in (row, *others)):
         require_lasting_machine(context.instance)
-    tag_run(context, row.name)
 
 
-def _report_preview(
-    context: dg.OpExecutionContext, lines: Sequence[str], link: str, *, is_stopped: bool = False
-) -> None:
-    state = "The pipeline is stopped, and nothing else" if is_stopped else "Nothing"
-    _report(context, "preview", lines, f"{state} has changed yet. **{link}**")
+def _report_preview(context: dg.OpExecutionContext, lines: Sequence[str], link: str, row: PipelineDefinition) -> None:
+    state = "The pipeline is stopped, and nothing else" if row.awaits_undo else "Nothing"
+    commits = filter(None, (commit_link(each, f"revision {each.number}") for each in reversed(row.revisions)))
+    code = f"The code in git: {links}.\n\n" if (links := ", ".join(map(str, commits))) else ""
+    _report(context, "preview", lines, f"{code}{state} has changed yet. **{link}**")
     context.log.warning(f"This is a preview. {state} has changed. To go ahead, open `plan` below and follow its link.")
 
 

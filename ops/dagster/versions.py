@@ -54,6 +54,9 @@ def batch_materializations(
         batch, last = batches.get((pipeline.name, result.name)), reported[key].of(pipeline)
         sink = tables.get(SINK) if result.has_table else None
         shown = {SCHEMA: table_schema(result.columns), **(summary_metadata(sink) if sink else {})}
+        if len(result.targets) == 1 and (sink := tables.get(result.targets[0].name)) is not None:
+            # The only table of a function is its query's result.
+            shown = {**summary_metadata(sink), **shown}
         has_new_commit = is_unreported(sink, last) and last.at <= reported_before
         if batch is None:
             # The database keeps only the newest batches of all pipelines.

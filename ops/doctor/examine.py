@@ -10,7 +10,8 @@ from ops.doctor.finding import Finding, error, from_error, ok, warning
 from ops.doctor.machine import clock, machine
 from ops.doctor.servers import store_servers
 from ops.drivers import control
-from ops.observability.verdict import Health, Verdict, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import Verdict, verdicts
 from pipelines.config.home import in_home
 from pipelines.config.settings import Settings
 from pipelines.host.error_record import ErrorRecord

@@ -21,9 +21,8 @@ _FREE_BYTES_MIN = 64 << 20
 
 def find_outage(settings: Settings) -> str:
     """Describe a full disk, or why Kafka or the snapshot storage cannot be used. Empty if all of them work."""
-    for folder in (settings.home, settings.states, Path(os.environ.get("TMPDIR", "/tmp"))):
-        if _is_full(folder):
-            return f"disk is full folder=`{folder}`"
+    if (folder := full_disk(settings)) is not None:
+        return f"disk is full folder=`{folder}`"
     probes = {
         "kafka": run_in_background("probe", partial(_ask_kafka, settings)),
         "object storage": run_in_background("probe", partial(_ask_storage, settings)),
@@ -35,6 +34,11 @@ def find_outage(settings: Settings) -> str:
         if (error := probe.exception()) is not None and fault_of(error) is not None:
             return text_of(error)
     return ""
+
+
+def full_disk(settings: Settings) -> Path | None:
+    """One of this machine's folders for drivers whose disk is full, if there is one."""
+    return next(filter(_is_full, (settings.home, settings.states, Path(os.environ.get("TMPDIR", "/tmp")))), None)
 
 
 def _is_full(folder: Path) -> bool:

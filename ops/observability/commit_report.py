@@ -3,7 +3,6 @@
 from dataclasses import asdict
 from typing import Any
 
-from ops.observability.lag import QueryLag
 from ops.observability.verdict import Verdict
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_chains
@@ -32,10 +31,9 @@ def query_reports(
     commits = spark_commits(row, registry) | _on_engine(settings, row, wanted, verdict)
     # A rewind removes rows before it moves the query, and may have begun during those reads.
     is_rewinding = row.rewind is not None or registry.pipeline(row.name).rewind is not None
-    lags = {each.query: each for each in verdict.lag.queries}
     found = []
     for name in wanted:
-        lag = lags.get(name, QueryLag(query=name))
+        lag = verdict.lag_of(name)
         commit = commits.get(name, Commit(waits_for="its batch log cannot be read"))
         if is_rewinding:
             commit = commit.incomplete("a rewind is unfinished")
@@ -45,7 +43,10 @@ def query_reports(
             commit = commit.incomplete(_IN_FUTURE)
         fields = asdict(commit)
         lags_json = {"lag_offsets": lag.offsets, "lag_seconds": lag.seconds}
-        found.append({"query": name, "commit": fields.pop("id"), **fields, **lags_json})
+        delay = verdict.delays.get(name)
+        found.append(
+            {"query": name, "commit": fields.pop("id"), **fields, **lags_json, "upstream": delay and delay.to_json()}
+        )
     return found
 
 

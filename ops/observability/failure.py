@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from ops.drivers.driver_status import PipelineStatus
@@ -11,7 +12,7 @@ from ops.drivers.supervision import NextAttempt, next_attempt
 from pipelines.host.error_record import ErrorRecord
 from pipelines.host.next_steps import may_be_code, next_step
 from pipelines.metastore.registry import DriverRow, PipelineDefinition
-from pipelines.metastore.revisions import with_revert_step
+from pipelines.metastore.revisions import Revision, with_revert_step
 from pipelines.metastore.stored_failure import StoredFailure, own_error
 from statestore.errors import fault_in
 
@@ -45,6 +46,10 @@ class Failure:
         if self.since is None or self.revision_at is None:
             return False
         return 0 <= self.since - self.revision_at <= _WITH_REVISION_S
+
+    def is_of(self, revision: Revision) -> bool:
+        """Whether it began with this revision, whose code can be its cause."""
+        return self.began_with_revision and self.may_be_code and self.error.revision == revision.number
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -95,9 +100,15 @@ def driver_failure(
 def with_way_back(failure: Failure, row: PipelineDefinition) -> Failure:
     """The failure with a revert as a further next step, if it began with the deployed code, and that can be its cause."""
     error = failure.error
-    if not (failure.began_with_revision and failure.may_be_code) or error.revision != row.revisions[-1].number:
+    if not failure.is_of(row.revisions[-1]):
         return failure
     return replace(failure, error=replace(error, hint=with_revert_step(error.hint, row.name, row.revisions)))
+
+
+def with_full_disk(failure: Failure, folder: Path) -> Failure:
+    """The failure of a driver on this machine, while the disk of one of its folders is full."""
+    hint = f"free space on the disk of {folder}, which is full"
+    return replace(failure, error=replace(failure.error, hint=hint), may_be_code=False)
 
 
 def _error(

@@ -1,4 +1,4 @@
-"""Measures the health of a pipeline's tables from the registry, the source topics' end offsets and the snapshots.
+"""Measures the health of a pipeline's tables from its verdict, the registry and the snapshots.
 
 The results are only displayed, by Dagster's asset checks. No automatic action depends on them.
 """
@@ -12,20 +12,16 @@ from ops.actions.handled_letters import handled_letters
 from ops.actions.snapshots import repositories
 from ops.drivers import control
 from ops.drivers.recovery_status import estimate_text, estimated_s, is_too_slow
-from ops.observability.stalls import query_facts
-from ops.observability.verdict import is_retrying
+from ops.observability.report_text import cause_line
+from ops.observability.states import Health
+from ops.observability.verdict import Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import DeployedStage, deployed_chains
 from pipelines.metastore.embedded import with_short_timeout
-from pipelines.metastore.progress import Condition, QueryProgress, judge
-from pipelines.metastore.registry import RUNNING, BatchRow, PipelineDefinition, Registry
-from pipelines.plan import Query
-from pipelines.plan.stage import Stage, stage_of
-from pipelines.reads.backlog import BacklogReader
+from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.reads.dead_letters import COUNTED_OFFSETS, read_letters
 from statestore.config import TaskSpec
 from statestore.errors import RollforwardError, Unavailable
-from statestore.kafka.admin import Admin
 from statestore.kafka.reader import StableReader
 from statestore.log.batch_log import BatchesLog
 from statestore.snapshots.manifest import Manifest
@@ -47,79 +43,77 @@ class Finding:
     error: Exception | None = None
 
 
-def table_findings(
-    settings: Settings, registry: Registry, admin: Admin, pipeline: str, query: Query | Stage | str
-) -> list[Finding]:
-    """Run all checks of a query, given its name or a stage. An error in one check does not stop the others.
+def verdict_findings(settings: Settings, verdict: Verdict, query: str) -> list[Finding]:
+    """The checks of a query that say whether its tables are current."""
+    return [_fresh(verdict, query), _lag(settings, verdict, query), _driver(verdict)]
 
-    Raises if the pipeline is not deployed.
-    """
-    name = query if isinstance(query, str) else stage_of(query).query
-    newest = next((row for row in registry.newest_batches(pipeline) if row.query == name), None)
+
+def store_findings(settings: Settings, registry: Registry, pipeline: str, query: str) -> list[Finding]:
+    """The checks that only a query on the engine has. An error in one does not stop the others."""
     row = registry.pipeline(pipeline)
-    desired = row.desired == RUNNING
-
-    def waiting() -> list[Finding]:
-        backlog = BacklogReader(admin.config, registry).backlogs(row, {} if newest is None else {name: newest})[name]
-        facts = query_facts(settings, row, registry.driver(pipeline)).get(name, QueryProgress(name))
-        fresh = _fresh(settings, newest, backlog.offsets, facts, desired=desired)
-        if not backlog.is_measurable:
-            return [fresh, Finding("lag", True, f"the lag is unknown: {backlog.error}", None)]
-        if (lag := backlog.offsets) is None:
-            raise Unavailable(backlog.error)
-        return [fresh, _lag_finding(settings, lag, desired=desired)]
-
-    findings = [
-        *_guarded(waiting, "fresh", "lag"),
-        *_guarded(lambda: [_driver(registry, pipeline, desired=desired)], "driver"),
-    ]
-    if name not in deployed_chains(row):
-        return findings
+    if query not in deployed_chains(row):
+        return []
     return [
-        *findings,
-        *_guarded(lambda: [_snapshots(settings, registry, row, name, desired=desired)], "snapshot_age"),
-        *_guarded(lambda: [_recovery_time(settings, registry, pipeline)], "recovery_time"),
-        *_guarded(lambda: [_dead_letters(settings, registry, pipeline, name)], "dead_letters"),
+        _guarded(lambda: _snapshots(settings, registry, row, query, desired=row.desired == RUNNING), "snapshot_age"),
+        _guarded(lambda: _recovery_time(settings, registry, pipeline), "recovery_time"),
+        _guarded(lambda: _dead_letters(settings, registry, pipeline, query), "dead_letters"),
     ]
 
 
-def _guarded(look: Callable[[], list[Finding]], *checks: str) -> list[Finding]:
-    """Run `look` and return its health findings.
+def table_findings(settings: Settings, registry: Registry, pipeline: str, query: str) -> list[Finding]:
+    """All checks of a query. Raises if the pipeline is not deployed."""
+    of_stores = store_findings(settings, registry, pipeline, query)
+    return [*verdict_findings(settings, verdicts(settings, registry, [pipeline])[pipeline], query), *of_stores]
 
-    If it raises any exception, return a failed finding for each of `checks`.
-    """
+
+def _guarded(look: Callable[[], Finding], check: str) -> Finding:
+    """The finding of `look`, or a failed one if it raises anything."""
     try:
         return look()
     except Exception as error:
-        return [Finding(check, False, f"the check could not run: {error}", None, error) for check in checks]
+        return _not_run(check, error)
 
 
-def _fresh(
-    settings: Settings, newest: BatchRow | None, lag: int | None, facts: QueryProgress, *, desired: bool
-) -> Finding:
-    age_s_max = settings.check_output_age_s_max
-    age = 0.0 if newest is None else time.time() - newest.finished_at
-    is_overdue = bool(lag) and (newest is None or age > facts.interval_s + age_s_max)
-    text = "no batch has finished yet" if newest is None else f"the newest batch is {age:.0f} s old"
-    text += "; the lag is unknown" if lag is None else f"; {lag} records are waiting"
-    if judge(facts) >= Condition.STALLED or facts.open_s > age_s_max:
-        is_overdue = True
-        text += f"; a batch has been open for {facts.open_s:.0f} s, and without progress for {facts.silent_s:.0f} s"
-    return Finding("fresh", not (desired and is_overdue), text, round(age, 1))
+def _not_run(check: str, error: Exception) -> Finding:
+    return Finding(check, False, f"the check could not run: {error}", None, error)
 
 
-def _lag_finding(settings: Settings, lag: int, *, desired: bool) -> Finding:
-    bound = settings.check_lag_records_max
-    return Finding("lag", not desired or lag <= bound, f"{lag} records behind (limit: {bound})", float(lag))
+def _fresh(verdict: Verdict, query: str) -> Finding:
+    """Its text has no count and no age, which would soon be wrong."""
+    delays = [each for each in (verdict.own_delays.get(query), verdict.delays.get(query)) if each is not None]
+    if causes := [each.text for each in delays if each.needs_attention]:
+        return Finding("fresh", False, " ".join(causes), delays[-1].seconds)
+    lag = verdict.lag_of(query)
+    if lag.offsets is None and lag.is_measurable and lag.error:
+        return _not_run("fresh", Unavailable(lag.error))
+    if delays or lag.offsets is None:
+        unknown = f" of {delays[-1].at}" if delays else ""
+        return Finding("fresh", True, f"nothing is known to be wrong, but the lag{unknown} is unknown", None)
+    text = "its unread input is within the limits" if lag.offsets else "it has read all its input"
+    return Finding("fresh", True, text, lag.seconds)
 
 
-def _driver(registry: Registry, pipeline: str, *, desired: bool) -> Finding:
-    status = control.status(registry, pipeline)
-    age = status.heartbeat_age_s or 0.0
-    well = status.alive and status.state == "running" and not status.needs_recovery and not is_retrying(status)
-    heartbeat = "" if status.heartbeat_age_s is None else f", last heartbeat {age:.0f} s ago"
-    text = status.needs_recovery or status.error or f"{status.state}, desired {status.desired}{heartbeat}"
-    return Finding("driver", well or not desired, text, age)
+def _lag(settings: Settings, verdict: Verdict, query: str) -> Finding:
+    lag, bound, delay = verdict.lag_of(query), settings.check_lag_records_max, verdict.delays.get(query)
+    if lag.offsets is None and lag.is_measurable and lag.error:
+        return _not_run("lag", Unavailable(lag.error))
+    if lag.offsets is None:
+        text = f"the lag is unknown: {lag.error or 'it has not started'}"
+    else:
+        text = f"{lag.records_text} behind its own sources (limit: {bound})"
+    if delay is not None and delay.needs_attention:
+        text += f". {delay.public_text}"
+    return Finding("lag", (lag.offsets or 0) <= bound, text, None if lag.offsets is None else float(lag.offsets))
+
+
+def _driver(verdict: Verdict) -> Finding:
+    is_failing = verdict.health is Health.FAILING
+    return Finding(
+        "driver",
+        not is_failing,
+        cause_line(verdict) if is_failing else f"the pipeline's state is: {verdict.state}",
+        None,
+    )
 
 
 def _recovery_time(settings: Settings, registry: Registry, pipeline: str) -> Finding:

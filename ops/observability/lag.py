@@ -33,22 +33,26 @@ class Lag:
     """The unread source offsets, and the age of the oldest unread record by its Kafka timestamp.
 
     Both are 0 if nothing is unread, and None if they are unknown; `error` then says why. `late_records` are counted
-    since the deploy. With `has_rows`, the offsets include rows that other queries have written to a table.
+    since the deploy. With `is_estimate`, the offsets include rows of a table, which its writers may not have counted.
     """
 
     offsets: int | None = None
     seconds: float | None = None
     error: str = ""
     late_records: int = 0
-    has_rows: bool = False
+    is_estimate: bool = False
 
     @property
     def text(self) -> str:
-        """The lag for display: `caught up`, `3 min (1,204 offsets)` or `unknown`."""
+        """The lag for display: `caught up`, `3 min (1,204 records)` or `unknown`."""
         if not self.offsets:
             return "unknown" if self.offsets is None else "caught up"
-        offsets = counted(self.offsets, "record" if self.has_rows else "offset")
-        return offsets if self.seconds is None else f"{duration(self.seconds)} ({offsets})"
+        return self.records_text if self.seconds is None else f"{duration(self.seconds)} ({self.records_text})"
+
+    @property
+    def records_text(self) -> str:
+        """The known offsets for display: `1,204 records` or `about 3 records`."""
+        return f"{'about ' * self.is_estimate}{counted(self.offsets or 0, 'record')}"
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -61,9 +65,13 @@ class Lag:
 
 @dataclass(frozen=True, kw_only=True)
 class QueryLag(Lag):
-    """One query's lag, with the timestamp of its oldest unread record and its watermark, if it has them."""
+    """One query's lag, with the timestamp of its oldest unread record and its watermark, if it has them.
+
+    Without `is_measurable`, an unknown lag is no fault, but lies in the kind of source.
+    """
 
     query: str
+    is_measurable: bool = True
     oldest_unread_ms: int | None = None
     watermark_ms: int | None = None
 
@@ -105,16 +113,15 @@ def readable_definitions(
     registry: Registry, names: Collection[str] | None = None
 ) -> tuple[list[PipelineDefinition], dict[str, str]]:
     """The readable definitions of these pipelines or of all, and for each other one why it is not."""
-    rows = []
-    unreadable = {}
-    for name in registry.pipeline_names() if names is None else names:
+    rows, errors = registry.readable_pipelines(None if names is None else list(names))
+    for row in rows:
         try:
-            if (row := registry.find(name)) is not None:
-                pending_change(row)
-                rows.append(row)
+            pending_change(row)
         except (LookupError, TypeError, ValueError) as error:
-            unreadable[name] = f"Its definition cannot be read: {error!r}. Deploy it again or restore the metastore."
-    return rows, unreadable
+            errors[row.name] = error
+    advice = "Deploy it again or restore the metastore."
+    unreadable = {name: f"Its definition cannot be read: {error!r}. {advice}" for name, error in errors.items()}
+    return [row for row in rows if row.name not in errors], unreadable
 
 
 def _backlogs(
@@ -174,7 +181,7 @@ def _combined(queries: Sequence[QueryLag]) -> PipelineLag:
         offsets=sum(offsets) if len(offsets) == len(queries) else None,
         seconds=max(ages, default=0.0) if len(ages) == len(queries) else None,
         error=next((query.error for query in queries if query.error), ""),
-        has_rows=any(query.has_rows for query in queries),
+        is_estimate=any(query.is_estimate for query in queries),
     )
 
 
@@ -188,8 +195,9 @@ def _query_lag(query: str, backlog: Backlog) -> QueryLag:
         offsets=backlog.offsets,
         seconds=seconds,
         error=backlog.error,
+        is_measurable=backlog.is_measurable,
         oldest_unread_ms=backlog.oldest_ms,
-        has_rows=backlog.has_rows,
+        is_estimate=backlog.is_estimate,
     )
 
 

@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 
 from ops.drivers.recovery_status import running_restore
 from ops.observability.failure import Failure
-from ops.observability.verdict import Health, State, Verdict
+from ops.observability.states import Health, State
+from ops.observability.verdict import Verdict
 from ops.terminal.output import printable
 from pipelines.host.error_record import ErrorRecord
 
@@ -28,7 +29,18 @@ def report_text(verdict: Verdict, now: float | None = None) -> str:
         lines.append(error_text(verdict.problem, indent=2))
     if failure is not None and (restore := running_restore(verdict.driver)) is not None:
         lines.append(wrapped(f"The driver is restoring its stores: {restore.text}.", 2))
+    lines += [wrapped(each, 2) for each in further_causes(verdict)]
     return "\n".join(lines)
+
+
+def further_causes(verdict: Verdict, *, shows_errors: bool = True) -> list[str]:
+    """Sentences about a running undo and a delay upstream, where the pipeline's own trouble is the verdict's cause."""
+    found = []
+    if verdict.undo is not None and verdict.undo.is_running and verdict.undo.text not in verdict.cause:
+        found.append(f"An undo is at {verdict.undo.text}.")
+    if verdict.is_behind and (delay := verdict.delay) is not None and delay.text != verdict.cause:
+        found.append(delay.text if shows_errors else delay.public_text)
+    return found
 
 
 def cause_line(verdict: Verdict) -> str:
@@ -41,22 +53,22 @@ def cause_line(verdict: Verdict) -> str:
 
 
 def timeline(failure: Failure, now: float | None = None) -> str:
-    """As in `failing since 14:02 UTC, when revision 2 began. Attempt 5 follows in 80 s.`"""
+    """As in `failing since 2026-03-01 14:02 UTC, when revision 2 began. Attempt 5 follows in 80 s.`"""
     now = time.time() if now is None else now
-    return f"{onset(failure, now)}. {_outlook(failure, now)}".strip()
+    return f"{onset(failure)}. {_outlook(failure, now)}".strip()
 
 
-def onset(failure: Failure, now: float | None = None) -> str:
-    """Since when it fails, and in which revision. The date is left out if it is that of `now`."""
+def onset(failure: Failure) -> str:
+    """Since when it fails, and in which revision."""
     revision, since, began = failure.error.revision or 1, failure.since, failure.revision_at
-    text = "failing" if since is None else f"failing since {_clock(since, now)}"
+    text = "failing" if since is None else f"failing since {_clock(since)}"
     if revision == 1:
         return text
     if since is None or began is None:
         return f"{text}, in revision {revision}"
     if failure.began_with_revision and failure.may_be_code:
         return f"{text}, when revision {revision} began"
-    return f"{text}. Revision {revision} began at {_clock(began, now)}"
+    return f"{text}. Revision {revision} began at {_clock(began)}"
 
 
 def _outlook(failure: Failure, now: float) -> str:
@@ -68,10 +80,9 @@ def _outlook(failure: Failure, now: float) -> str:
     return f"Attempt {failure.following.number} {f'follows in {wait_s} s' if wait_s > 0 else 'is due'}."
 
 
-def _clock(seconds: float, now: float | None) -> str:
-    moment = datetime.fromtimestamp(seconds, UTC)
-    is_today = now is not None and moment.date() == datetime.fromtimestamp(now, UTC).date()
-    return moment.strftime("%H:%M UTC" if is_today else "%Y-%m-%d %H:%M UTC")
+def _clock(seconds: float) -> str:
+    """With its date, so that every option for a time takes it."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 def error_text(error: ErrorRecord, indent: int = 0) -> str:

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
 from ops.actions import recover, snapshots
 from ops.actions.backfill import require_aligned
@@ -18,12 +18,17 @@ from ops.operations.revert import Revert
 from ops.operations.rewind import Rewind
 from ops.operations.work import Work
 from ops.undo.plan import Request
+from pipelines.config.times import parse_time
 from pipelines.plan.backfills import BackfillOptions
 from statestore.errors import InvalidInput, Unrecoverable
 
 _NO_PROGRESS_S = 300.0
 # Without a time zone, a time is in UTC.
-_Time = Annotated[datetime, AfterValidator(lambda at: at.replace(tzinfo=at.tzinfo or UTC).astimezone(UTC))]
+_Time = Annotated[
+    datetime,
+    BeforeValidator(lambda given: parse_time(given) if isinstance(given, str) and given.endswith("UTC") else given),
+    AfterValidator(lambda at: at.replace(tzinfo=at.tzinfo or UTC).astimezone(UTC)),
+]
 _Result = dict[str, Any]
 _PREVIEWED = "The `revision` that a dry run has returned. The operation fails if the pipeline now has another."
 _PREVIEWED_PLAN = "The `fingerprint` that a dry run has returned. The rewind fails if it has other queries or effects."

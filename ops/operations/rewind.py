@@ -1,13 +1,15 @@
 """The operation `rewind`. With an agent, both the plan and the changes are made on its machine."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 
+from ops.machine.environment import Progress
 from ops.operations.work import Work
 from ops.undo import rewind
 from ops.undo.checks import Checks
 from ops.undo.plan import Request, RewindPlan, RewindResult
+from ops.undo.progress import published
 from ops.undo.rewind import Preview
 
 
@@ -41,14 +43,19 @@ class Rewind:
         unfinished = work.definition().rewind
         # An attempt that was killed may have made the revision.
         has_reverted = unfinished is not None and (unfinished["plan"] or {}).get("reverts_to") is not None
-        with work.showing_new_code(is_overdue=has_reverted):
+        with work.showing_new_code(is_overdue=has_reverted), _published(work) as on_progress:
             target = work.settings, work.registry, work.pipeline
-            return rewind.rewind(*target, self.request, work.on_progress, previewed=previewed, checks=checks)
+            return rewind.rewind(*target, self.request, on_progress, previewed=previewed, checks=checks)
 
     def run_for_caller(self, work: Work, previewed: int | None) -> RewindResult:
         """An agent's part of `run`. It acts once for the `work`'s id, and leaves the new driver to the caller."""
         target = work.settings, work.registry, work.pipeline
-        return rewind.restore_here(*target, self.request, work.id, work.on_progress, previewed=previewed)
+        with _published(work) as on_progress:
+            return rewind.restore_here(*target, self.request, work.id, on_progress, previewed=previewed)
+
+
+def _published(work: Work) -> AbstractContextManager[Progress]:
+    return published(work.registry.engine, work.definition(), work.run_id, work.on_progress)
 
 
 def abandon(work: Work) -> bool:

@@ -17,6 +17,7 @@ class Work:
 
     on_reload: gets the outcome if a new revision has made the local stack's Dagster reload its definitions.
     id: the same for every attempt, if another process may continue it.
+    run_id: that of the Dagster run which does it, if any.
     """
 
     settings: Settings
@@ -25,6 +26,7 @@ class Work:
     on_progress: Progress = lambda _step, _detail: None
     on_reload: Callable[[Reload], None] = lambda _reload: None
     id: str = ""
+    run_id: str = ""
 
     def __post_init__(self) -> None:
         require_member(self.registry.engine)

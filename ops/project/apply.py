@@ -6,11 +6,12 @@ from pathlib import Path
 
 from ops.actions.backfill_readers import reader_warnings
 from ops.actions.earliest import check_start
+from ops.actions.git_commit import commit_of
 from ops.actions.replace import current_body, is_switching, sql_file_changes, switch_driver
 from ops.machine.environment import Progress
 from ops.project.manifest import Entry
 from ops.scripts.deploy import deploy_script, script_changes
-from pipelines.backfill.scripts.declarations import with_declarations
+from pipelines.backfill.scripts.declarations import with_declarations, with_destinations
 from pipelines.config.settings import Settings
 from pipelines.config.textfiles import read_text
 from pipelines.metastore.embedded import deploy, execute
@@ -21,7 +22,7 @@ from pipelines.metastore.source_schemas import completed, pipeline_warnings
 from pipelines.metastore.statement import describe_pipeline, schedule_backfill
 from pipelines.metastore.timing_warnings import deploy_warnings
 from pipelines.plan.replacement import QueryChange
-from pipelines.scripts.deployment.declared_tables import with_tables
+from pipelines.scripts.deployment.declared_tables import READS, WRITES, checked_tables
 from pipelines.scripts.deployment.definition import Request
 from pipelines.scripts.deployment.file_names import is_uri
 from pipelines.scripts.deployment.launch import with_console_script, with_module, with_script_uri, with_submit_line
@@ -60,7 +61,14 @@ def apply_entry(
             require_not_reverted(name, before.revisions, sql_fingerprint(text))
         accepted = tuple(entry.allow_differences)
         row, changed = deploy(
-            sql, name, settings, registry, backfill=backfill, replaces=replace, allow_differences=accepted
+            sql,
+            name,
+            settings,
+            registry,
+            backfill=backfill,
+            replaces=replace,
+            allow_differences=accepted,
+            git=commit_of(folder / entry.file),
         )
         for warning in _sql_warnings(sql, row, settings, registry) if changed else ():
             on_progress(name, warning)
@@ -105,7 +113,13 @@ def replace_entry(
         sql = read_text(folder / entry.file)
         changes = sql_file_changes(settings, registry, name, sql)
         row, changed = deploy(
-            sql, name, settings, registry, replaces=True, allow_differences=tuple(entry.allow_differences)
+            sql,
+            name,
+            settings,
+            registry,
+            replaces=True,
+            allow_differences=tuple(entry.allow_differences),
+            git=commit_of(folder / entry.file),
         )
         for warning in _sql_warnings(sql, row, settings, registry) if changed else ():
             on_progress(name, warning)
@@ -138,11 +152,9 @@ def script_request(folder: Path, name: str, entry: Entry, replace: bool) -> Requ
         allow_differences=tuple(entry.allow_differences),
         on_error=entry.on_error or DEFAULT_ON_ERROR,
     )
-    request = with_declarations(request, entry.idempotent, list(map("=".join, entry.backfill_into.items())))
-    writes, reads = (
-        [f"{query}={','.join(tables)}" for query, tables in each.items()] for each in (entry.writes, entry.reads)
-    )
-    request = with_tables(request, writes, reads)
+    request = with_destinations(with_declarations(request, entry.idempotent, None), entry.backfill_into)
+    writes, reads = checked_tables(WRITES, entry.writes.items()), checked_tables(READS, entry.reads.items())
+    request = dataclasses.replace(request, written_tables=writes, read_tables=reads)
     request = with_submit_line(request, entry.spark_submit)
     if is_uri(entry.file):
         return with_script_uri(request, entry.file)

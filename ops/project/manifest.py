@@ -2,7 +2,7 @@
 
 import tomllib
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationError
 
@@ -102,20 +102,26 @@ class Entry(_Table):
         return {"cron": checked.cron, "timezone": checked.timezone}
 
 
+def read_tables(folder: Path) -> dict[str, Any]:
+    """The folder's `pipelines.toml`, without a check of its entries. Raises `InvalidInput`."""
+    path = folder / MANIFEST
+    if not path.is_file():
+        raise InvalidInput(f"the folder has no {MANIFEST}", folder=folder, hint="`rollforward init` creates one")
+    text = read_text(path)
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        # Python's limits on digits and on nesting are no errors of TOML.
+        raise InvalidInput("the file is not valid TOML", file=path, error=error) from None
+
+
 def read_manifest(folder: Path) -> dict[str, Entry]:
     """Read the folder's `pipelines.toml` into entries by pipeline name, in file order.
 
     Raises `InvalidInput` for the first mistake in any entry.
     """
-    path = folder / MANIFEST
-    if not path.is_file():
-        raise InvalidInput(f"the folder has no {MANIFEST}", folder=folder, hint="`rollforward init` creates one")
-    try:
-        tables = tomllib.loads(read_text(path))
-    except tomllib.TOMLDecodeError as error:
-        raise InvalidInput("the file is not valid TOML", file=path, error=error) from None
-    entries = {}
-    for name, table in tables.items():
+    path, entries = folder / MANIFEST, {}
+    for name, table in read_tables(folder).items():
         try:
             entries[require_name(name, "pipeline")] = _entry(folder, table)
         except InvalidInput as error:

@@ -8,7 +8,8 @@ from typing import Any
 from ops.drivers.driver_status import relevant_driver
 from ops.drivers.supervision import is_steady
 from ops.observability.report_text import error_text, report_text, wrapped
-from ops.observability.verdict import RECENT_FAILURES_MAX, Health, State, Verdict, verdicts
+from ops.observability.states import Health, State
+from ops.observability.verdict import RECENT_FAILURES_MAX, Verdict, verdicts
 from pipelines.config.settings import Settings
 from pipelines.metastore.progress import BUSY, HAS_ALL_QUERIES, LATE_S, TRIED, progress_of, report_of
 from pipelines.metastore.registry import FINISHED, RUNNING, DriverRow, PipelineDefinition, Registry

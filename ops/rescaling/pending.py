@@ -31,7 +31,11 @@ def pending_change(row: PipelineDefinition) -> PendingChange | None:
     """The rescale, import or rewind of the pipeline that is under way or was interrupted; None if there is none."""
     start, unless = f"`rollforward start {row.name}`", "is under way or was interrupted. If its command has ended,"
     if row.rewind is not None:
-        fate = "has failed. Fix the cause, then" if row.rewind["has_failed"] else unless
+        fate = (
+            "has failed. Fix the cause, then"
+            if row.rewind["has_failed"]
+            else "is unfinished. If its command has ended,"
+        )
         text = f"A rewind {fate} finish it with `rollforward rewind {row.name}`. Until then the pipeline cannot start."
         return PendingChange(REWIND, None, text)
     if not row.next_queries:

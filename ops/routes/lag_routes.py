@@ -5,7 +5,8 @@ from typing import Any
 from fastapi import APIRouter, HTTPException, Request, Response
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, Gauge, generate_latest
 
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from ops.routes.table_routes import pipeline_or_404, registry_of
 from pipelines.config.settings import Settings
 from pipelines.metastore.api import HAS_API_TOKEN
@@ -13,7 +14,7 @@ from pipelines.metastore.registry import RUNNING
 from pipelines.metrics.catalogue import FAILING, LAG_OFFSETS, LAG_SECONDS, RECENT_FAILURES
 
 # Not the cause: an error can quote a record, which the read-only token must not see.
-_STATUS_FIELDS = ("pipeline", "state", "health", "headline", "fault", "lag", "lag_s")
+_STATUS_FIELDS = ("pipeline", "state", "health", "headline", "fault", "lag", "lag_s", "upstream", "undo")
 
 
 def lag_routes(settings: Settings) -> APIRouter:

@@ -11,6 +11,7 @@ from typing import IO, NamedTuple, cast
 import structlog
 
 from ops.actions.function_warnings import function_warnings
+from ops.actions.git_commit import commit_of
 from ops.actions.replace import current_body
 from ops.drivers.driver_status import is_alive
 from ops.machine.environment import Progress, driver_environment, with_spark
@@ -150,6 +151,8 @@ def register_script(
     job = replace(job, is_changed=is_changed, keeps_undelivered=request.keeps_undelivered)
     statement = deploy_job(pipeline, job, replaces=request.replaces, backfill=backfill)
     statement = replace(statement, reverts_to=request.reverts_to, allow_differences=request.allow_differences)
+    if request.stored is None:
+        statement = replace(statement, git=commit_of(request.script, (*request.py_files, *request.files)))
     outcome = execute(statement, settings)
     stored_code.renew_key(settings, registry, pipeline, found.script, archive)
     stored_code.renew_revisions(settings, registry, pipeline, found.script, archive)

@@ -1,6 +1,7 @@
 """The one line that says why a pipeline needs attention, with or without the text of its error."""
 
-from ops.observability.verdict import FAILED, Health, Verdict
+from ops.observability.states import FAILED, Health
+from ops.observability.verdict import Verdict
 from ops.terminal.output import counted, printable
 from statestore.errors import Fault
 
@@ -28,6 +29,10 @@ def public_cause(verdict: Verdict) -> str:
         return ""
     if verdict.health is Health.STOPPED:
         return "It processes no records until you start it."
+    if verdict.delay is not None and verdict.cause == verdict.delay.text:
+        return verdict.delay.public_text
+    if verdict.undo is not None and verdict.undo.is_running and verdict.health is Health.WARNING:
+        return f"The undo is at {verdict.undo.text}."
     if verdict.fault is not None:
         cause = _FAULTS[verdict.fault]
     elif verdict.health is Health.FAILING:

@@ -1,11 +1,14 @@
-"""Renders the status page. The template escapes every value, and the response forbids scripts and outside resources."""
+"""Renders the status page. The template escapes every value, and the response forbids outside resources, and any script but its own."""
 
 import math
 import threading
 import time
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from hashlib import sha256
+from importlib.resources import files
 
 import structlog
 from jinja2 import Environment, PackageLoader, StrictUndefined
@@ -15,7 +18,7 @@ from starlette.responses import HTMLResponse
 from infra.stack import Stack
 from ops.machine.environment import settings_now
 from ops.observability.reaches import Reaches
-from ops.observability.report_text import timeline
+from ops.observability.report_text import further_causes, timeline
 from ops.status_page.causes import public_cause, short_cause
 from ops.status_page.history import Window
 from ops.status_page.rows import PipelineRow, read_rows
@@ -28,9 +31,12 @@ from pipelines.metastore.registry import ROWS_KEPT, Registry
 log = structlog.get_logger()
 # All requests within this time share one reading of Kafka and the database.
 REUSE_S = 3.0
+_SCRIPT = files(__package__).joinpath("templates", "refresh.js").read_text(encoding="utf-8")
+_SCRIPT_HASH = b64encode(sha256(_SCRIPT.encode()).digest()).decode()
 _HEADERS = {
     "Cache-Control": "no-store",
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; img-src data:",
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; img-src data:; "
+    f"connect-src 'self'; script-src 'sha256-{_SCRIPT_HASH}'",
     "Referrer-Policy": "no-referrer",
 }
 _DATABASE_DOWN = "The metastore's database is unavailable, so the state of the pipelines is unknown."
@@ -83,6 +89,8 @@ def render(
         alert=alert,
         updated=timestamp(int(1000 * (time.time() if window is None else window.end))),
         rows_kept=ROWS_KEPT,
+        further_causes=further_causes,
+        script=_SCRIPT,
     )
     # A user's text may hold a lone surrogate, which UTF-8 cannot encode.
     return HTMLResponse(html.encode(errors="backslashreplace"), 503 if window is None else 200, _HEADERS)

@@ -1,20 +1,28 @@
 """Collects what the page shows about each pipeline."""
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ops.observability.chain import Chain
 from ops.observability.lag import readable_definitions
+from ops.observability.launchpad import revert_link, undo_link
 from ops.observability.reaches import Reaches
+from ops.observability.states import NEVER_STARTED, Health
 from ops.observability.top import RATE_S
-from ops.observability.verdict import NEVER_STARTED, Health, Verdict, verdicts
+from ops.observability.verdict import Verdict, verdicts
 from ops.status_page.charts import Chart, chart
 from ops.status_page.history import History, Window, read_histories, read_window
 from ops.status_page.snapshot_times import SnapshotTimes, Times
+from ops.status_page.tables import Place, read_places, written_places
 from ops.terminal.output import duration, timestamp
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
+from pipelines.metastore.progress import progress_of
 from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+from pipelines.metastore.revisions import Revision, way_back
+from pipelines.metastore.table_summaries import read_summaries
 
 if TYPE_CHECKING:
     from ops.undo.reach import Reach
@@ -35,6 +43,21 @@ class PipelineRow:
     snapshot: str = "unknown"
     job: str | None = None
     reach: Reach | None = None
+    reads: Sequence[Place] = ()
+    writes: Sequence[Place] = ()
+    revisions: Sequence[Revision] = ()
+
+    @property
+    def ways_back(self) -> dict[str, str]:
+        """Dagster's links that take back the deployed revision, by their labels, if the failure began with that."""
+        failure, previous, name = self.verdict.failure, way_back(self.revisions), self.verdict.pipeline
+        if failure is None or previous is None or not failure.is_of(self.revisions[-1]):
+            return {}
+        number = self.revisions[-1].number
+        return {
+            f"Revert to revision {previous.number}": revert_link(name, previous.number),
+            f"Undo revision {number} with its results": undo_link(name, number),
+        }
 
     @property
     def reach_text(self) -> str:
@@ -61,6 +84,15 @@ class PipelineRow:
         if self.verdict.health is Health.FAILING:
             return not self.newest or self.silent_s is not None
         return bool(self.verdict.stalled)
+
+    @property
+    def stalled_from(self) -> float:
+        """Where its stall begins in the charts, in percent. Idle time before that is no stall."""
+        verdict, end = self.verdict, self.window.end
+        since = None if verdict.failure is None else verdict.failure.since
+        if since is None:
+            since = end - max([verdict.lag.seconds or 0.0, *(each.open_s for each in progress_of(verdict.driver))])
+        return round(100 * self.window.share(min(since, end - self.window.bucket_s)), 1)
 
     @property
     def rate_chart(self) -> Chart:
@@ -94,6 +126,7 @@ def read_rows(
     """The charts' time range, and all pipelines, most urgent first."""
     found = verdicts(settings, registry)
     definitions = {row.name: row for row in readable_definitions(registry, found)[0]}
+    chain = Chain(settings, definitions.values())
     times = snapshots.get(settings, list(definitions.values()))
     known_reaches = reaches.get(settings)
     with registry.engine.connect() as connection:
@@ -108,7 +141,10 @@ def read_rows(
         except Exception:  # A corrupt definition may raise anything. Its pipeline is listed without a link.
             job = None
         reach = known_reaches.get((name, row.deployed_at))
-        rows.append(PipelineRow(found[name], window, histories[name], newest, row.deployed_at, snapshot, job, reach))
+        summaries = read_summaries(registry.engine, row) if row.script else {}
+        places = read_places(chain, name), written_places(chain, name, summaries)
+        about = row.deployed_at, snapshot, job, reach, *places, row.revisions
+        rows.append(PipelineRow(found[name], window, histories[name], newest, *about))
     return window, sorted(rows, key=lambda row: (list(Health).index(row.verdict.health), row.verdict.pipeline))
 
 

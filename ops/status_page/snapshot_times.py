@@ -7,6 +7,7 @@ from functools import partial
 
 import structlog
 
+from ops.actions.expired_points import state_repositories
 from ops.observability.background import BackgroundReading, Deployment
 from pipelines.config.settings import Settings
 from pipelines.metastore.deploy import deployed_stages
@@ -44,7 +45,7 @@ def _list(config: SnapshotConfig, settings: Settings, pipelines: Sequence[Pipeli
         with closing(Snapshots(impatient)) as snapshots:
             for row in pipelines:
                 try:
-                    stages = deployed_stages(row)
+                    stages, of_spark = deployed_stages(row), state_repositories(row, snapshots.objects)
                 except Exception as error:  # A corrupt definition may raise anything, and affects no other.
                     log.warning("could not read a pipeline's stages", pipeline=row.name, error=str(error))
                     continue
@@ -53,6 +54,7 @@ def _list(config: SnapshotConfig, settings: Settings, pipelines: Sequence[Pipeli
                     for stage in stages
                     for spec in stage.task_specs(settings.states)
                 ]
+                layouts += [each.layout for each in of_spark.values()]
                 written = (
                     info.modified_at_s
                     for layout in layouts

@@ -28,6 +28,7 @@ from ops.undo.checks import Checks
 from ops.undo.drivers import launch_wanted, releasing_on_error, stop_all
 from ops.undo.plan import Request, RewindPlan, RewindResult
 from ops.undo.planner import require_possible, require_previewed, require_same_agent
+from ops.undo.progress import show_step
 from ops.undo.restore import Restore
 from ops.undo.revert import store_revert
 from pipelines.config.settings import Settings
@@ -38,8 +39,6 @@ from pipelines.plan.query_lookup import find_query
 from pipelines.scripts.deployment.lineage import query_names
 from statestore.errors import InvalidInput, Unavailable
 from statestore.failpoints import reach
-
-_STEPS = 6
 
 
 class Preview(NamedTuple):
@@ -127,7 +126,7 @@ def rewind(
     else:
         target = settings, registry, pipeline
         result = restore_here(*target, request, request_id, on_progress, previewed=previewed, checks=checks)
-    _show_step(on_progress, 6, "start")
+    show_step(on_progress, "start")
     launches = launch_wanted(settings, registry, [each.pipeline for each in result.plan.parts], on_progress)
     try:
         pids = {name: launch.result() for name, launch in launches.items()}
@@ -162,7 +161,7 @@ def restore_here(
         if checks is None or not is_checked:
             if checks is not None:
                 checks.close()
-            _show_step(on_progress, 1, "check")
+            show_step(on_progress, "check")
             checks = stack.enter_context(Checks(settings, registry, row, request, on_progress, plan))
         others = checks.downstream(request) if plan is None else _stored_downstream(registry, plan)
         rows, attempt = (row, *others), Attempt(settings, registry, row, request_id)
@@ -170,15 +169,15 @@ def restore_here(
         if not is_checked and any(_is_running(settings, registry, each) for each in rows):
             _checked(checks, request, others, previewed)
         with releasing_on_error(settings, registry, attempt, rows, on_progress):
-            _show_step(on_progress, 2, "stop")
+            show_step(on_progress, "stop")
             attempt.begin(request, others)
             reach("rewind.begun")
             stop_all(settings, registry, rows, attempt, on_progress)
             reach("rewind.stopped")
-            _show_step(on_progress, 3, "check again")
+            show_step(on_progress, "check again")
             if plan is None:
                 plan = _checked(checks, request, others, previewed)
-                _show_step(on_progress, 4, "store the plan")
+                show_step(on_progress, "store the plan")
                 attempt.store(plan)
             else:
                 restore.require_replayable(plan)
@@ -188,7 +187,7 @@ def restore_here(
                 reach("rewind.reverted")
             restore.warn(plan)
             reach("rewind.warned")
-            _show_step(on_progress, 5, "restore")
+            show_step(on_progress, "restore")
             plan = restore.run(plan)
         checks.close()
         attempt.end()
@@ -258,10 +257,6 @@ def _continued(row: PipelineDefinition, request: Request) -> tuple[Request, Rewi
         )
     require_possible(row, request)
     return request, None
-
-
-def _show_step(on_progress: Progress, number: int, name: str) -> None:
-    on_progress(f"step {number} of {_STEPS}", name)
 
 
 def _stored_downstream(registry: Registry, plan: RewindPlan) -> list[PipelineDefinition]:

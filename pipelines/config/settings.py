@@ -471,8 +471,8 @@ class Settings(BaseSettings):
     )
     check_output_age_s_max: Annotated[float, Field(gt=0)] = Field(
         300.0,
-        description="The Dagster check `fresh` fails when records are waiting and no batch has finished for this long, "
-        "beyond the trigger interval.",
+        description="A query and those downstream of it are behind once its input has waited for this long, beyond "
+        "its trigger interval. The Dagster check `fresh` then fails.",
     )
     check_snapshot_age_s_max: Annotated[float, Field(gt=0)] = Field(
         3600.0,

@@ -37,7 +37,7 @@ from pipelines.driver.progress import Activity, ProgressMonitor
 from pipelines.driver.query import QueryDriver, take_over
 from pipelines.driver.servers.embedded import opens_quickly
 from pipelines.driver.servers.supervisor import StoreServers
-from pipelines.driver.services import Services
+from pipelines.driver.services import Services, StopPoint
 from pipelines.driver.signals import StopSignals
 from pipelines.driver.sink_wait import SinkWait
 from pipelines.driver.stage import BatchAborted
@@ -164,7 +164,7 @@ class PipelineDriver:
         self._has_identified = False
         self._tried: frozenset[str] = frozenset()
         self._tried_lock = threading.Lock()
-        self._stop_points: dict[str, Callable[[], None]] = {}
+        self._stop_points: dict[str, StopPoint] = {}
 
     def _services(self, settings: Settings, masked: Callable[[str], str] = str) -> Services:
         snapshots = settings.snapshot_config()
@@ -550,8 +550,8 @@ class PipelineDriver:
         taken = self._servers.snapshot()
         log.info("final snapshots taken", pipeline=self.name, tasks=len(taken))
         # Without any, the storage is probably down, and each query would wait for it again.
-        for publish in list(self._stop_points.values()) if taken else ():
-            publish()
+        for point in list(self._stop_points.values()) if taken else ():
+            point.publish_last()
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """Run one shutdown step and only log its failure.
@@ -661,7 +661,7 @@ class PipelineDriver:
 
     def _final_troubles(self) -> list[tuple[Trouble, str]]:
         """What the status still shows after an end without an error, most serious first."""
-        return []
+        return [(Trouble.NO_POINTS, each.final_warning) for each in list(self._stop_points.values())]
 
     def _progress_report(self) -> dict[str, Any]:
         # Before the facts, which must include every query that has started by then.

@@ -14,7 +14,6 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
-from functools import partial
 
 from pipelines.driver.lockstep import Lockstep
 from pipelines.driver.stage import StageDriver
@@ -59,7 +58,9 @@ class QueryPoints:
         self._newest_batch: int | None = None
         self._due_at = time.monotonic() + self._interval_s
         self._not_before = time.monotonic() + min(_LOOKUP_DELAY_S, self._interval_s)
-        self._failures = 0
+        self._failures, self._cause = 0, ""
+        # The point of its stop.
+        self._last: RestorePoint | None = None
         self._compaction = CompactionWatch(self._first.admin)
         self._compaction_due_at = 0.0
         # The point whose copies are held. While `_storing` runs, only its thread changes this object.
@@ -115,7 +116,16 @@ class QueryPoints:
         point = None
         with suppress(Fenced), self._reporting_failure():
             point = None if self._first.newest is None else self._describe(STOP)
-        self._services.stop_points[self._first.stage.query] = partial(self._publish_last, point)
+        self._last = point
+        self._services.stop_points[self._first.stage.query] = self
+
+    @property
+    def final_warning(self) -> str:
+        """After the driver's last steps: why the stopped query has no point of its last batch, if it has none."""
+        if self._last is None or self._last.batch < 0 or self._last.batch == self._newest_batch:
+            return ""
+        cause = self._cause or "its final snapshots could not be stored"
+        return f"query {self._last.query} has no restore point of its end: {cause}"
 
     def _due_reason(self) -> str:
         if self._wants_first:
@@ -134,7 +144,7 @@ class QueryPoints:
             cause = self._services.masked(text_of(error))[:500]
             self._first.log.warning("could not take a restore point", error=cause)
             self._not_before = time.monotonic() + min(_RETRY_DELAY_S, self._interval_s)
-            self._failures += 1
+            self._failures, self._cause = self._failures + 1, cause
             if self._failures >= _FAILURES_SHOWN:
                 self.warning = f"query {self._first.stage.query} gets no new restore points: {cause}"
 
@@ -217,9 +227,10 @@ class QueryPoints:
             wait([self._storing])
         self._try_store()
 
-    def _publish_last(self, point: RestorePoint | None) -> None:
+    def publish_last(self) -> None:
+        """Publish the point that `end` has described. Call it once the final snapshots exist."""
         self.flush()
-        if point is not None:
+        if (point := self._last) is not None:
             with self._reporting_failure():
                 self._compaction.store(self._store)
                 self._publish(point)

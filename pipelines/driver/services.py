@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 from pipelines.config.settings import Settings
 from pipelines.delivery.sql.runner import SqlSinkRunner
@@ -18,6 +19,17 @@ from pipelines.scripts.deployment.on_error import on_error_of
 from pipelines.spark.session import SparkStart
 from statestore.kafka.admin import Admin
 from statestore.snapshots.service import Snapshots
+
+
+class StopPoint(Protocol):
+    """The restore point of a stopped query."""
+
+    @property
+    def final_warning(self) -> str:
+        """Why it was not stored; empty if it was."""
+
+    def publish_last(self) -> None:
+        """Store it, once the final snapshots exist."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +56,7 @@ class Services:
     admin: Admin | None = None
     snapshots: Snapshots | None = None
     revision: int = 1
-    stop_points: dict[str, Callable[[], None]] = field(default_factory=dict)
+    stop_points: dict[str, StopPoint] = field(default_factory=dict)
     tables: TableWatch | None = None
     script: Script | None = None
 

@@ -21,8 +21,9 @@ log = structlog.get_logger()
 ReadSummaries = Callable[[Summaries], Summaries]
 # The least pause between two reads. A start gets it too, so that its first batch does not share the cores.
 _PAUSE_MIN_S = 5.0
-# A pause is at least this many times as long as the read before it, which bounds the cost of a large table.
-_PAUSE_PER_READ = 20
+# A pause is this many times as long as the read before it, which bounds the cost of a large table. Its limit keeps a figure
+# within a minute of its commit, also after a first read on a cold JVM.
+_PAUSE_PER_READ, _PAUSE_MAX_S = 20, 30.0
 _LAST_READ_S = 10.0
 
 
@@ -86,7 +87,7 @@ class TableWatch:
             is_stored = self._store(query, followed.read)
             now = time.monotonic()
             with self._lock:
-                followed.not_before = now + max(self._every_s, _PAUSE_PER_READ * (now - started))
+                followed.not_before = now + max(self._every_s, min(_PAUSE_PER_READ * (now - started), _PAUSE_MAX_S))
                 followed.has_changed |= not is_stored
                 if is_last:
                     followed.ended.set()

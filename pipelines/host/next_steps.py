@@ -23,7 +23,9 @@ _LOGS = "see `rollforward logs {pipeline}` and `rollforward doctor`"
 _MEMORY = _Advice("give the pipeline more memory, make its batches smaller, or let the code keep less in memory")
 _CORRECT = _Advice(f"correct the script, and {_REPLACE}")
 _RECORDS_GONE = _Advice(
-    f"Kafka no longer has unread records; to skip them, set `failOnDataLoss` to false and {_REPLACE}", may_be_code=False
+    f"Kafka no longer has unread records; to go on without their rows, set `failOnDataLoss` to false and {_REPLACE}; "
+    "then set it back, or later losses go unnoticed",
+    may_be_code=False,
 )
 # By Spark's error condition. One with a subcondition, after the dot, comes before its main condition.
 _BY_CONDITION: dict[tuple[str, ...], _Advice] = {
@@ -52,7 +54,8 @@ _BY_CONDITION: dict[tuple[str, ...], _Advice] = {
         f"the source's log no longer has the unread versions; put its files back, or {_START_FRESH}", may_be_code=False
     ),
     ("DELTA_SOURCE_IGNORE_DELETE", "DELTA_SOURCE_TABLE_IGNORE_CHANGES"): _Advice(
-        f"a writer has changed rows of the source; to pass over such commits, set `skipChangeCommits` and {_REPLACE}",
+        "a writer has changed rows of the source; read its change feed instead, or, only if the results may keep the "
+        f"old rows and miss those that such commits add, set `skipChangeCommits` and {_REPLACE}",
         may_be_code=False,
     ),
     ("KAFKA_DATA_LOSS",): _RECORDS_GONE,

@@ -29,7 +29,7 @@ from statestore.errors import Fault, FormatUnsupported, InvalidConfig, Unavailab
 from statestore.runtime.clock import Deadline
 
 # The newest migration. Compared first, because loading alembic would be most of a short command's time.
-NEWEST = "0023"
+NEWEST = "0024"
 _FIRST = "0001"
 # Alembic's version table. A database has only one, whichever program created it.
 _VERSION_TABLE = "alembic_version"

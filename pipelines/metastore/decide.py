@@ -7,16 +7,17 @@ and checked for drift like a pipeline from a file.
 
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Any
+from typing import Any, cast
 
 from pipelines.metastore import script
 from pipelines.metastore.command import PIPELINE, Change, drop, put
 from pipelines.metastore.file_relations import FullCatalogue
 from pipelines.metastore.generations import cancelled, decide_generation
 from pipelines.metastore.jobs import decide_job
-from pipelines.metastore.pipeline_body import empty_body
+from pipelines.metastore.pipeline_body import PipelineBody, empty_body, revision_of
 from pipelines.metastore.relations import RELATION, TYPE, SnapshotCatalogue, put_relation
 from pipelines.metastore.replacement import stored_editions
+from pipelines.metastore.revisions import GitCommit, with_git
 from pipelines.metastore.rewinds import REWIND, decide_rewind, require_allowed
 from pipelines.metastore.schedules import schedule_of, with_schedule
 from pipelines.metastore.statement import DEPLOY_JOB, DROP, SQL, START, Job, Statement, deploy_script
@@ -68,7 +69,18 @@ def decide(statement: Statement, snapshot: Definitions, resources: ExternalResou
     if not statement.may_drop:
         _require_no_deleted_records(accepted, resources)
         _require_no_drop(accepted)
-    return accepted
+    if statement.git is None:
+        return accepted
+    return replace(accepted, changes=tuple(_with_git(each, statement.git, snapshot) for each in accepted.changes))
+
+
+def _with_git(change: Change, git: GitCommit, snapshot: Definitions) -> Change:
+    """The change, with the commit of the revision that it creates, if any."""
+    if (change.op, change.kind) != ("put", PIPELINE):
+        return change
+    body, is_first = cast("PipelineBody", change.body), snapshot.get(PIPELINE, change.name) is None
+    is_new = is_first or revision_of(deployed_body(snapshot, change.name)) != revision_of(body)
+    return put(PIPELINE, change.name, with_git(body, git)) if is_new else change
 
 
 def _require_no_deleted_records(accepted: Accepted, resources: ExternalResources) -> None:

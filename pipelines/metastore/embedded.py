@@ -13,6 +13,7 @@ from pipelines.metastore.degraded import Fault
 from pipelines.metastore.foreground_marker import remove_markers
 from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import PipelineDefinition, Registry
+from pipelines.metastore.revisions import GitCommit
 from pipelines.metastore.schedules import BackfillSchedule, schedule_of
 from pipelines.metastore.statement import DEPLOY, Statement, deploy_script, start_pipeline, stop_pipeline
 from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
@@ -59,13 +60,14 @@ def deploy(
     backfill: BackfillSchedule | None = None,
     replaces: bool = False,
     allow_differences: tuple[str, ...] = (),
+    git: GitCommit | None = None,
 ) -> tuple[PipelineDefinition, bool]:
     """Deploy a SQL file as a pipeline, through a metastore in this process.
 
     Returns its definition and whether anything changed. Raises the errors of `Metastore.execute`.
     """
     statement = deploy_script(sql, pipeline, origin=origin, backfill=backfill, replaces=replaces)
-    outcome = execute(replace(statement, allow_differences=allow_differences), settings)
+    outcome = execute(replace(statement, allow_differences=allow_differences, git=git), settings)
     return registry.pipeline(pipeline), outcome.changed
 
 

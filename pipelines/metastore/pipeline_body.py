@@ -121,6 +121,7 @@ class HistoryEntry(TypedDict):
     declared: NotRequired[dict[str, Any]]
     unseen_queries: NotRequired[list[str]]
     key_shapes: NotRequired[dict[str, Any]]
+    git: NotRequired[dict[str, Any]]
 
 
 class PipelineBody(TypedDict):

@@ -7,7 +7,7 @@ Kafka, so losing the database loses no record.
 
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
@@ -233,6 +233,21 @@ class Registry:
             definition_of(name, body, desired.get(name), Authenticity.of(is_copy=is_copy, is_kept=name in kept))
             for name, body, is_copy in entries
         ]
+
+    def readable_pipelines(
+        self, among: Sequence[str] | None = None
+    ) -> tuple[list[PipelineDefinition], dict[str, Exception]]:
+        """The `pipelines` whose definitions can be read, and the error of each other one."""
+        with suppress(LookupError, TypeError, ValueError):
+            return self.pipelines(among), {}
+        rows: list[PipelineDefinition] = []
+        errors: dict[str, Exception] = {}
+        for name in self.pipeline_names() if among is None else among:
+            try:
+                rows += self.pipelines([name])
+            except (LookupError, TypeError, ValueError) as error:
+                errors[name] = error
+        return rows, errors
 
     def pipeline_names(self) -> list[str]:
         """The names of all pipelines. Works even if a definition is unreadable."""

@@ -9,7 +9,7 @@ A rescale or an import takes a revision number too. It keeps the code, so it is 
 import hashlib
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from pipelines.metastore.command import CODE, Change, drop, is_code_of, put
@@ -20,6 +20,20 @@ from statestore.errors import InvalidInput
 REVISIONS_KEPT = 10
 # What a deploy declares about a script's code. A revert restores it with that code.
 _DECLARED = ("time_columns", "idempotent", "destinations", "written_tables", "read_tables", "on_error")
+
+
+@dataclass(frozen=True)
+class GitCommit:
+    """The commit of the checkout from which code was deployed. `url` is its web page, if that is known."""
+
+    id: str
+    is_modified: bool = False
+    url: str = ""
+
+    @property
+    def text(self) -> str:
+        """As in `commit 1f0c2a9 with modified files`."""
+        return f"commit {self.id[:7]}{' with modified files' * self.is_modified}"
 
 
 @dataclass(frozen=True)
@@ -43,6 +57,7 @@ class Revision:
     declared: Mapping[str, Any] = field(default_factory=dict, hash=False)
     unseen_queries: tuple[str, ...] = ()
     key_shapes: Mapping[str, Any] | None = field(default=None, hash=False)
+    git: GitCommit | None = None
 
     @property
     def time_text(self) -> str:
@@ -53,6 +68,7 @@ class Revision:
     def summary(self) -> str:
         """As in `job.py 1f0c2a9b77de, a revert to 7`."""
         code = f"{self.file or 'SQL'} {self.code[:12]}"
+        code += "" if self.git is None else f" from {self.git.text}"
         return code if self.reverts_to is None else f"{code}, a revert to {self.reverts_to}"
 
     def to_json(self) -> dict[str, Any]:
@@ -62,6 +78,7 @@ class Revision:
             "code": self.code,
             "file": self.file or None,
             "reverts_to": self.reverts_to,
+            "git": self.git and asdict(self.git),
         }
 
 
@@ -77,6 +94,7 @@ def revisions_of(body: PipelineBody) -> tuple[Revision, ...]:
             declared=each.get("declared", {}),
             unseen_queries=tuple(each.get("unseen_queries", ())),
             key_shapes=each.get("key_shapes"),
+            git=GitCommit(**each["git"]) if "git" in each else None,
         )
         for each in history_of(body)
     )
@@ -97,10 +115,19 @@ def with_history(*, old: PipelineBody, new: PipelineBody, reverts_to: int | None
     added = _entry(new, time.time())
     if reverts_to is not None:
         added["reverts_to"] = reverts_to
-        if unseen := next((each.unseen_queries for each in revisions_of(old) if each.number == reverts_to), ()):
-            added["unseen_queries"] = list(unseen)
+        for target in (each for each in history_of(old) if each["revision"] == reverts_to):
+            if unseen := target.get("unseen_queries"):
+                added["unseen_queries"] = list(unseen)
+            if "git" in target:
+                added["git"] = target["git"]
     kept = [*others, replaced][-REVISIONS_KEPT:]
     return {**new, "history": [*kept, added]}
+
+
+def with_git(body: PipelineBody, git: GitCommit) -> PipelineBody:
+    """The definition with the commit of its deployed revision."""
+    *others, deployed = history_of(body)
+    return {**body, "history": [*others, {**deployed, "git": asdict(git)}]}
 
 
 def key_shapes_of(script: Mapping[str, Any]) -> dict[str, Any]:

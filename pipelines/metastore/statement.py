@@ -15,6 +15,7 @@ from typing import Any
 
 from pipelines.metastore.checkpoint_uses import Cause, CheckpointUse
 from pipelines.metastore.command import NAME_LENGTH_MAX
+from pipelines.metastore.revisions import GitCommit
 from pipelines.metastore.schedules import BackfillSchedule
 from pipelines.plan.stage import Stage
 from pipelines.sql import Code, SqlError, parse_statement
@@ -141,6 +142,8 @@ class Statement:
     java: tuple[str, int] | None = None
     allow_differences: tuple[str, ...] = ()
     may_drop: bool = True
+    # Where the code of a deploy comes from.
+    git: GitCommit | None = None
 
     @property
     def logged(self) -> str:

@@ -1,7 +1,7 @@
 """What a query reads and writes, as data. Nothing here holds a secret once it is stored."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from fnmatch import fnmatchcase
@@ -135,6 +135,22 @@ def is_unknown_command(target: str) -> bool:
 def overlaps(source: str, sink: str) -> bool:
     """Whether a source, which may be a glob, names the sink, a part of it, or a folder of which it is a partition."""
     return _overlaps(source, sink) or _overlaps(canonical_location(source), canonical_location(sink))
+
+
+class WrittenTables[Writer]:
+    """Locations, each with its writer. Unlike `overlaps`, it resolves each location once for any number of sources."""
+
+    def __init__(self, written: Iterable[tuple[str, Writer]]) -> None:
+        self._written = [(location, canonical_location(location), writer) for location, writer in written]
+
+    def writers(self, source: str) -> list[Writer]:
+        """The writer of each location that the source `overlaps`."""
+        resolved = canonical_location(source)
+        return [
+            writer
+            for given, canonical, writer in self._written
+            if _overlaps(source, given) or ((resolved, canonical) != (source, given) and _overlaps(resolved, canonical))
+        ]
 
 
 def is_same_table(one: str, other: str) -> bool:

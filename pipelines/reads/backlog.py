@@ -36,14 +36,14 @@ class Backlog:
     """The offsets from a query's next records to the ends of its topics, and the least timestamp of those next records.
 
     `error` says why one of them is unknown. `is_measurable` is False if that is no fault, but lies in the kind of
-    source. With `has_rows`, the offsets include rows of tables. `parts` has them by partition or upstream query.
+    source. With `is_estimate`, the offsets include rows of tables. `parts` has them by partition or upstream query.
     """
 
     offsets: int | None = None
     oldest_ms: int | None = None
     error: str = ""
     is_measurable: bool = True
-    has_rows: bool = False
+    is_estimate: bool = False
     parts: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -161,7 +161,7 @@ class BacklogReader(StableReader):
         written = {f"{name}.{query.name}": self._writers.written(name, query, since=since) for name, query in writers}
         parts = {name: each.rows for name, each in written.items()}
         times = [round(each.first_at * 1000) for each in written.values() if each.first_at is not None]
-        return Backlog(sum(parts.values()), min(times, default=None), has_rows=True, parts=parts)
+        return Backlog(sum(parts.values()), min(times, default=None), is_estimate=True, parts=parts)
 
     def _backlog(self, positions: _Positions, topics: Mapping[str, Topic], assigned: _Assigned) -> Backlog:
         """The backlog from these positions on. A partition without a position is wholly unread."""
@@ -206,7 +206,7 @@ def _combined(sources: Sequence[Backlog]) -> Backlog:
         sum(parts.values()),
         min((each.oldest_ms for each in sources if each.oldest_ms is not None), default=None),
         next((each.error for each in sources if each.error), ""),
-        has_rows=any(each.has_rows for each in sources),
+        is_estimate=any(each.is_estimate for each in sources),
         parts=parts,
     )
 

@@ -5,9 +5,10 @@ from typing import NamedTuple
 
 from sqlalchemy import case, func, select
 
-from pipelines.metastore.registry import BatchRow, Registry
-from pipelines.plan.refs import overlaps
-from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script
+from pipelines.metastore.registry import BatchRow, PipelineDefinition, Registry
+from pipelines.plan.refs import WrittenTables
+from pipelines.scripts.deployment.definition import SPARK, QueryRecord
+from pipelines.scripts.deployment.lineage import records_of
 from statestore.runtime.clock import Deadline
 
 _CACHED_S = 30.0
@@ -25,28 +26,19 @@ class TableWriters:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._queries: list[tuple[str, QueryRecord]] = []
+        self._tables: WrittenTables[tuple[str, QueryRecord]] = WrittenTables(())
         self._expiry = Deadline(0.0)
 
     def of(self, table: str) -> list[tuple[str, QueryRecord]]:
         """The queries that write this location, each with its pipeline."""
         if self._expiry.has_passed:
-            self._queries = self._read()
+            rows, _ = self._registry.readable_pipelines()
+            queries = ((row.name, query) for row in rows for query in _records(row))
+            self._tables = WrittenTables((table, each) for each in queries for table in each[1].written_tables)
             self._expiry = Deadline(_CACHED_S)
-        return [
-            (pipeline, query)
-            for pipeline, query in self._queries
-            if any(overlaps(table, output) for output in query.outputs)
-        ]
-
-    def _read(self) -> list[tuple[str, QueryRecord]]:
-        found: list[tuple[str, QueryRecord]] = []
-        for name in self._registry.pipeline_names():
-            # A corrupt definition is reported for its own pipeline.
-            with suppress(LookupError, TypeError, ValueError):
-                if (row := self._registry.find(name)) is not None and row.script is not None:
-                    found += [(name, query) for query in Script.from_json(row.script).queries]
-        return found
+        return list(
+            {(pipeline, query.name): (pipeline, query) for pipeline, query in self._tables.writers(table)}.values()
+        )
 
     def written(self, pipeline: str, query: QueryRecord, *, since: float) -> Written:
         """What the query's batches wrote after this Unix time.
@@ -62,3 +54,10 @@ class TableWriters:
         with self._registry.engine.connect() as connection:
             total, first_at = connection.execute(wanted).one()
         return Written(int(total or 0), first_at)
+
+
+def _records(row: PipelineDefinition) -> tuple[QueryRecord, ...]:
+    # A corrupt definition is reported for its own pipeline.
+    with suppress(LookupError, TypeError, ValueError):
+        return records_of(row)
+    return ()

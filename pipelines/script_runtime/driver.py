@@ -359,7 +359,8 @@ class ScriptDriver(PipelineDriver):
 
     def _final_troubles(self) -> list[tuple[Trouble, str]]:
         writes = [(Trouble.FAILED_WRITE, text) for text in self._failed_writes() if self._has_finished]
-        return writes + [(Trouble.NO_POINTS, each.final_warning) for each in list(self._launcher.spark_points.values())]
+        points = [(Trouble.NO_POINTS, each.final_warning) for each in list(self._launcher.spark_points.values())]
+        return [*writes, *points, *super()._final_troubles()]
 
     def _progress_report(self) -> dict[str, Any]:
         copied = sum(each.final_progress for each in list(self._launcher.spark_points.values()))

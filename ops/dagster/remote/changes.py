@@ -13,7 +13,7 @@ import dagster as dg
 from ops.dagster import live, overview, status
 from ops.dagster.deployed import displayable_pipelines, opened
 from ops.dagster.reported import DEPLOYED_AT, AssetEvent, History, Reported, is_check_due, without_numbers
-from ops.observability.verdict import RECOVERING
+from ops.observability.states import RECOVERING
 from pipelines.config.settings import Settings
 
 HEARTBEAT_S = 300.0

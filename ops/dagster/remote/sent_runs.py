@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import dagster as dg
 
 from ops.dagster.remote.routes import RunStateIn
-from ops.dagster.runs import PIPELINE_TAG, WORKER_TAG, is_waiting, may_be_alive
+from ops.dagster.runs import PIPELINE_TAG, PREVIEW_TAG, WORKER_TAG, is_waiting, may_be_alive
 from statestore.errors import InvalidInput
 
 # Without Dagster's run monitoring, a run whose machine was lost stays started for ever.
@@ -49,5 +49,5 @@ def _is_in_progress(record: dg.RunRecord, now: float) -> bool:
     if run.is_finished:
         return False
     if WORKER_TAG not in run.tags:
-        return is_waiting(record, now)
+        return PREVIEW_TAG not in run.tags and is_waiting(record, now)
     return may_be_alive(run.tags[WORKER_TAG]) and now - record.update_timestamp.timestamp() < _STARTED_MAX_S

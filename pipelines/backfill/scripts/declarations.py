@@ -32,13 +32,17 @@ def with_declarations(request: Request, idempotent: Sequence[str] | None, into: 
     if idempotent is not None:
         keys = sorted(upsert_keys(idempotent).items())
         request = replace(request, idempotent=tuple(f"{name}={','.join(key)}" if key else name for name, key in keys))
-    destinations = {}
-    for query, has_destination, destination in (each.partition("=") for each in into or () if each):
-        if not has_destination:
-            raise InvalidInput("--backfill-into takes QUERY=DESTINATION")
+    pairs = [each.partition("=") for each in into or () if each]
+    if not all(has_destination for _, has_destination, _ in pairs):
+        raise InvalidInput("--backfill-into takes QUERY=DESTINATION")
+    return request if into is None else with_destinations(request, {query: given for query, _, given in pairs})
+
+
+def with_destinations(request: Request, destinations: Mapping[str, str]) -> Request:
+    """The request with the destinations of these queries' backfills. Raises `InvalidInput`."""
+    for destination in destinations.values():
         parse_destination(destination)
-        destinations[query.lower()] = destination
-    return request if into is None else replace(request, destinations=destinations)
+    return replace(request, destinations={query.lower(): each for query, each in destinations.items()})
 
 
 def by_query[T](declared: Mapping[str, T], queries: Iterable[QueryRecord]) -> dict[str, T]:

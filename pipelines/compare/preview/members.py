@@ -28,7 +28,7 @@ def choose_members(
     upstream: dict[str, list[str]] = {name: [] for name in queries}
     pending = list(queries.values())
     for query in pending:
-        for reader in (each for table in _written_tables(query.record) for each in stream_readers(rows, table)):
+        for reader in (each for table in query.record.written_tables for each in stream_readers(rows, table)):
             if reader.name not in queries:
                 if reader.record.name not in started_queries(its_row := registry.pipeline(reader.pipeline)):
                     continue
@@ -38,7 +38,7 @@ def choose_members(
     members: dict[str, Member] = {}
     for name in _in_order(upstream):
         query = queries[name]
-        member = Member(query.row.name, query.name, tuple(dict.fromkeys(upstream[name])), _written_tables(query.record))
+        member = Member(query.row.name, query.name, tuple(dict.fromkeys(upstream[name])), query.record.written_tables)
         try:
             members[name] = _with_point(member, query, members, since_ms)
         except InvalidInput as error:
@@ -60,10 +60,6 @@ def pins_of(members: Collection[Member]) -> Pins:
             if member.point is not None and not is_marked:
                 times[table] = min(member.point.at_ms, times.get(table, member.point.at_ms))
     return Pins(versions, times)
-
-
-def _written_tables(record: QueryRecord) -> tuple[str, ...]:
-    return tuple(dict.fromkeys([*record.outputs, *(target for target, is_table in record.seen_targets if is_table)]))
 
 
 def _in_order(upstream: Mapping[str, Sequence[str]]) -> list[str]:

@@ -19,7 +19,6 @@ from statestore.errors import RollforwardError, text_of
 from statestore.runtime import logs
 
 _SUMMARY_MAX = 1000
-_ANSI = "spark.sql.ansi.enabled"
 # Errors that ANSI mode raises where Spark 3 returned NULL, wrapped around, or converted a type implicitly.
 _ANSI_ERROR = re.compile(
     r"\[(CAST_INVALID_INPUT|CAST_OVERFLOW|(DIVIDE|REMAINDER)_BY_ZERO|(BINARY_)?ARITHMETIC_OVERFLOW"
@@ -27,7 +26,11 @@ _ANSI_ERROR = re.compile(
     r"|DATETIME_FIELD_OUT_OF_BOUNDS|INVALID_FRACTION_OF_SECOND|INCOMPATIBLE_COLUMN_TYPE|DATATYPE_MISMATCH"
     r"\.(CAST_WITH_CONF_SUGGESTION|CAST_WITH_FUNC_SUGGESTION|DATA_DIFF_TYPES|BINARY_OP_\w+|UNEXPECTED_INPUT_TYPE))[].]"
 )
-_ANSI_HINT = f"Spark 4 turns ANSI mode on by default; if the script was written for Spark 3, set {_ANSI} to false"
+# Spark's own message suggests both ways to a NULL.
+_ANSI_HINT = (
+    "correct the expression or its input, and deploy it with `--replace`. Without ANSI mode, as in Spark 3, or with a "
+    "`try_` function, there would be no error, but a NULL or a wrong value, which can drop or spoil rows unnoticed"
+)
 _OUR_MODULES = ("pipelines.script_runtime.", "pipelines.scripts.", "pipelines.backfill.scripts.")
 
 
@@ -75,7 +78,7 @@ def query_failure(error: BaseException, query: str, secrets: Secrets) -> Rollfor
 
 
 def with_ansi_hint(error: RollforwardError) -> RollforwardError:
-    """The error, with a hint that names the setting if ANSI mode may have caused it."""
+    """The error, with a hint about its expression if ANSI mode may have caused it."""
     if not _ANSI_ERROR.search(str(error)):
         return error
     hinted = type(error)(error.message, **error.fields, hint=_after_ansi_hint(error.hint))

@@ -40,18 +40,30 @@ def with_tables(request: Request, writes: Sequence[str] | None, reads: Sequence[
 
 def parsed_tables(option: str, values: Sequence[str]) -> TablesByQuery:
     """The values of an option, each QUERY=TABLE[,TABLE]. Raises `InvalidInput`."""
+    if any(given != without_secrets(given) for given in values):
+        raise _with_credentials(option)
+    pairs = (given.partition("=") for given in values if given)
+    return checked_tables(
+        option, [(query.strip(), [each.strip() for each in listed.split(",")]) for query, _, listed in pairs]
+    )
+
+
+def checked_tables(option: str, declared: Iterable[tuple[str, Sequence[str]]]) -> TablesByQuery:
+    """The tables of each query, exactly as they are given. Raises `InvalidInput`."""
     found: dict[str, set[str]] = {}
-    for given in filter(None, values):
-        query, _, listed = given.partition("=")
-        tables = [each.strip() for each in listed.split(",")]
-        if given != without_secrets(given):
-            raise InvalidInput(f"{option} takes no credentials", hint="give them in the script's Spark settings")
-        if not all((query.strip(), *tables)):
-            raise InvalidInput(f"{option} takes QUERY=TABLE[,TABLE]", given=given[:100])
-        found.setdefault(query.strip().lower(), set()).update(tables)
+    for query, tables in declared:
+        if any(each != without_secrets(each) for each in (query, *tables)):
+            raise _with_credentials(option)
+        if not (tables and all((query, *tables))):
+            raise InvalidInput(f"{option} takes QUERY=TABLE[,TABLE]", given=f"{query}={','.join(tables)}"[:100])
+        found.setdefault(query.lower(), set()).update(tables)
     if any(len(tables) > TABLES_MAX for tables in found.values()):
         raise InvalidInput(f"{option} takes at most {TABLES_MAX} tables for a query")
     return {query: tuple(sorted(found[query])) for query in sorted(found)}
+
+
+def _with_credentials(option: str) -> InvalidInput:
+    return InvalidInput(f"{option} takes no credentials", hint="give them in the script's Spark settings")
 
 
 def tables_of(declared: Mapping[str, Sequence[str]], record: QueryRecord, others: Iterable[QueryRecord]) -> list[str]:

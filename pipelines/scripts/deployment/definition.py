@@ -199,6 +199,11 @@ class QueryRecord:
         return tuple(value for kind, value in self.sources if kind in (SourceKind.TABLE, SourceKind.LIMITED_TABLE))
 
     @property
+    def written_tables(self) -> tuple[str, ...]:
+        """Its `outputs`, and the other tables that its function was seen to write."""
+        return tuple(dict.fromkeys([*self.outputs, *(target for target, is_table in self.seen_targets if is_table)]))
+
+    @property
     def has_arrow_batches(self) -> bool:
         """Whether Structured Streaming runs the query, with Arrow within some of its batches."""
         has_them = old_records.says_arrow(self.steps) if self.arrow_batches is None else self.arrow_batches

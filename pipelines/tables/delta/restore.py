@@ -40,6 +40,7 @@ from pipelines.tables.delta.log import (
 )
 from pipelines.tables.delta.overwrites import first_partial_overwrite
 from pipelines.tables.delta.redefinition import Conflict, History, Step, differences
+from pipelines.tables.delta.restored_rows import rows_text
 from pipelines.tables.delta.subtraction import Inseparable, Subtraction, subtract
 from pipelines.tables.delta.writers import Obstacle, Writers, is_own
 from pipelines.tables.owner import BACKFILL_NOTE, Owner, is_function_application, stamps_of
@@ -199,7 +200,9 @@ class DeltaRestore:
             effect = f"also changes the table's definition ({'; '.join(differences(*redefined))})"
             changes_columns = redefined.before.columns != redefined.after.columns
         others = "; those that others have appended stay" * writers.has_other_rows
-        text = f"rows written after the point are removed by one commit, which {effect}{others}"
+        undone = self._subtraction(writers) if writers.has_other_rows else None
+        counts = rows_text(self._log, commits, undone, returning)
+        text = f"rows written after the point are removed{counts} by one commit, which {effect}{others}"
         about = redefined is not None, changes_columns, self._differences(mark, owner, commits)
         return Checked(text, *about, is_shared=writers.has_other_rows, lost_edits=writers.lost_edits)
 

@@ -15,7 +15,7 @@ from ops.drivers import control, driver_logs
 from ops.machine.environment import settings_now
 from ops.mailbox import client
 from ops.mailbox.tables import DELETE, END, LAUNCH, Mailbox
-from ops.observability.verdict import driver_state
+from ops.observability.outcomes import driver_state
 from pipelines.metastore.agents import AgentRow
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow
 from statestore.errors import FormatUnsupported, InvalidInput, Unavailable, Unrecoverable

@@ -19,7 +19,8 @@ from ops.dagster.remote import changes
 from ops.dagster.reported import InstanceHistory
 from ops.machine.environment import settings_now
 from ops.observability.lag import PipelineLag
-from ops.observability.verdict import State, verdicts
+from ops.observability.states import State
+from ops.observability.verdict import verdicts
 from tests.support.ops.dagster_world import instance, living_driver, world
 
 __all__ = ["instance", "living_driver", "world"]
@@ -73,10 +74,10 @@ def test_the_schedules_start_few_runs(world, tmp_path):
 
 
 def test_a_check_is_reported_when_it_changes_and_every_hour(ticks, monkeypatch):
-    answers = [(True, "1"), (True, "2"), (False, "9 late"), (False, "1,000 late"), (False, "down"), (False, "down")]
+    answers = [(True, "1"), (True, "2"), (True, "2"), (False, "9 late"), (False, "down"), (False, "down")]
     after = checks_with(monkeypatch, ticks, a=lambda: answers.pop(0))
-    assert [[(True, "1")], [], []] == [after(0), after(60), after(300)]
-    assert [[(False, "9 late")], [], [(False, "down")]] == [after(300), after(300), after(300)]
+    assert [[(True, "1")], [], [(True, "2")], []] == [after(0), after(60), after(300), after(300)]
+    assert [[(False, "9 late")], [(False, "down")]] == [after(300), after(300)]
     assert [(False, "down")] == after(3600)
     assert [(False, "the check could not run: pop from empty list")] == after(300)
 

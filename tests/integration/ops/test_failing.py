@@ -12,7 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from ops.drivers.restarts import Restarts
 from ops.machine.environment import settings_now
 from ops.observability.report_text import report_text
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from ops.project import trial
 from ops.project.trial import Deploy, Result, await_trial
 from ops.routes import lag_routes

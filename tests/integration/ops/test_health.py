@@ -8,7 +8,6 @@ from ops.observability.health import table_findings
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metastore.embedded import deploy
 from pipelines.metastore.registry import Registry
-from statestore.kafka.admin import Admin
 from tests.support.feed import create_topic
 from tests.support.pipeline import settings_for
 
@@ -31,7 +30,7 @@ def test_the_checks_do_not_wait_for_a_transaction_that_a_killed_writer_left_open
         writer.begin_transaction()
         writer.produce(deployed.batches_topic, b"{}", b"position", partition=0)
         writer.flush()
-        findings = table_findings(settings, registry, Admin(settings.kafka_config()), unique, deployed.stage)
+        findings = table_findings(settings, registry, unique, deployed.stage.query)
         writer.abort_transaction()
     assert [] == [finding.text for finding in findings if finding.error]
     assert "no task has committed a batch yet" in [finding.text for finding in findings]

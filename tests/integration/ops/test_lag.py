@@ -86,8 +86,8 @@ class Stopped:
                 writer.finish(planned, Done(batch))
             await_ended(self.kafka, deployed.batches_topic, partitions=deployed.stage.tasks + 1)
 
-    def has_read(self, query, **fields):
-        record_position(self.registry.engine, self.registry.pipeline(self.name), query, Position(**fields))
+    def has_read(self, query, pipeline="", **fields):
+        record_position(self.registry.engine, self.registry.pipeline(pipeline or self.name), query, Position(**fields))
 
     def lag(self):
         return measure_lags(self.settings, self.registry)[self.name]
@@ -133,7 +133,7 @@ def test_markers_and_aborted_open_or_deleted_records_have_no_age(stopped):
     stopped.admin.trim(orders, 0, before=5)
     assert (6, T0 + 3) == stopped.unread()
     stopped.admin.trim(orders, 0, before=7)
-    assert (6, None, "6 offsets") == ((lag := stopped.lag()).offsets, lag.seconds, lag.text)
+    assert (6, None, "6 records") == ((lag := stopped.lag()).offsets, lag.seconds, lag.text)
     assert "deleted" in lag.error
 
 
@@ -188,7 +188,7 @@ def test_a_table_of_another_pipeline_gives_its_reader_a_lag_checks_and_a_parent(
     assert [(320, 101_000), (None, None)] == [(each.offsets, each.oldest_unread_ms) for each in stopped.lag().queries]
 
     for query, lag in (("silver", 320), ("apart", None)):
-        found = {each.check: each for each in table_findings(stopped.settings, registry, stopped.admin, name, query)}
+        found = {each.check: each for each in table_findings(stopped.settings, registry, name, query)}
         assert dict.fromkeys(("fresh", "lag", "driver")) == {check: each.error for check, each in found.items()}
         assert lag == found["lag"].value
     graph = build_definitions(stopped.settings).resolve_asset_graph()

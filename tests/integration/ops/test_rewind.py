@@ -13,7 +13,8 @@ from ops.drivers import control
 from ops.drivers.claims import observe
 from ops.drivers.restarts import Action
 from ops.drivers.supervision import Observer, decide
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from ops.undo.attempt import Attempt, locked
 from ops.undo.plan import Request, RewindPlan
 from ops.undo.rewind import preview, rewind, stop_for_preview

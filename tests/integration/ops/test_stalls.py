@@ -12,11 +12,10 @@ from ops.cli.main import app
 from ops.dagster.status import running_check
 from ops.drivers import control
 from ops.machine.environment import settings_now
-from ops.observability.health import _fresh
+from ops.observability.health import verdict_findings
 from ops.observability.lag import PipelineLag, QueryLag
 from ops.observability.verdict import verdicts
 from pipelines.metastore.deploy import deployed_stages
-from pipelines.metastore.progress import QueryProgress
 from tests.support.batches import batch_row
 from tests.support.ops.dagster_world import living_driver, world
 
@@ -82,10 +81,10 @@ def test_a_long_batch_interval_is_no_stall(judged, monkeypatch):
     [
         ({}, 0, "Running", "caught up"),
         ({}, None, "Running", "lag unknown"),
-        ({"interval_s": 3600}, 900, "Running", "1 offset behind"),
-        ({"interval_s": 300}, 900, "Running, no recent batch", "1 offset behind"),
-        ({"open_s": 200}, 200, "Running", "1 offset behind"),
-        ({"open_s": 900}, 900, "Running, in a long batch", "1 offset behind"),
+        ({"interval_s": 3600}, 900, "Running", "1 record behind"),
+        ({"interval_s": 300}, 900, "Running, no recent batch", "1 record behind"),
+        ({"open_s": 200}, 200, "Running", "1 record behind"),
+        ({"open_s": 900}, 900, "Running, in a long batch", "1 record behind"),
         ({"open_s": 70, "silent_s": 70}, 0, "Running, no recent batch", "stalled"),
         ({"open_s": 310, "silent_s": 310, "of a later release": 1}, None, "Failing", "stalled"),
     ],
@@ -122,6 +121,10 @@ def test_a_hang_needs_recovery_but_is_not_blamed_on_a_successor_that_reports_not
         (0, {"open_s": 31, "silent_s": 31, "timeout_s": 30}, False),
     ],
 )
-def test_fresh_allows_for_the_trigger_and_sees_a_stall_without_a_lag(world, lag, facts, passed):
-    newest = batch_row("sales", "q", 0, finished_at=time.time() - 1000)
-    assert passed == _fresh(settings_now(), newest, lag, QueryProgress("q", **facts), desired=True).passed
+def test_fresh_allows_for_the_trigger_and_sees_a_stall_without_a_lag(world, monkeypatch, lag, facts, passed):
+    world.deploy("sales")
+    world.driver_row("sales", psutil.Process(), age_s=1000, progress={"queries": [{"query": "q", **facts}]})
+    lags = {"sales": PipelineLag(offsets=lag, queries=(QueryLag(query="q", offsets=lag, seconds=lag and 1000),))}
+    monkeypatch.setattr("ops.observability.verdict.measure_lags", lambda *_: lags)
+    fresh, *_ = verdict_findings(settings_now(), verdicts(settings_now(), world.registry)["sales"], "q")
+    assert passed == fresh.passed

@@ -17,7 +17,8 @@ from ops.drivers.restarts import Restarts
 from ops.machine.environment import settings_now
 from ops.observability import background
 from ops.observability.lag import PipelineLag, QueryLag
-from ops.observability.verdict import Health, Verdict
+from ops.observability.states import Health
+from ops.observability.verdict import Verdict
 from ops.routes.page_routes import page_routes
 from ops.status_page import history, page
 from ops.status_page.causes import short_cause
@@ -38,7 +39,7 @@ API_TOKEN, READ_TOKEN = "a-token-for-tests-only", "the:read-only-token"
 
 
 class Parsed(HTMLParser):
-    """A page as a browser reads it: its elements with their attributes, and its text outside the style sheet."""
+    """A page as a browser reads it: its elements with their attributes, and its text outside the style sheet and the script."""
 
     def __init__(self, response):
         super().__init__()
@@ -50,7 +51,7 @@ class Parsed(HTMLParser):
         self.elements.append((tag, dict(attrs)))
 
     def handle_data(self, data):
-        if self.cdata_elem != "style":
+        if self.cdata_elem not in ("style", "script"):
             self._texts.append(data)
 
     def values(self, tag, attribute):
@@ -179,7 +180,7 @@ def test_the_most_urgent_come_first_and_a_stall_is_not_healthy(world, monkeypatc
     assert ["dead", "stalled", "new", "busy", "idle"] == found.values("article", "aria-label")
     assert ["failing stalled", "warning stalled", "stopped", "ok", "ok"] == found.values("article", "class")
     assert "1 failing 1 with a warning 1 stopped 2 healthy" in found.text
-    assert re.search(r"stalled Running, no recent batch no batch for 2 min .*?2 min behind 1.2k offsets", found.text)
+    assert re.search(r"stalled Running, no recent batch no batch for 2 min .*?2 min behind 1.2k records", found.text)
     assert re.search(r"busy Running 30 records/s .*?caught up 2.5 MB 12.3k keys", found.text)
     assert "2.5 MB 1 key " in found.text
 

@@ -27,6 +27,7 @@ from ops.status_page.causes import public_cause
 from pipelines.metastore.command import PIPELINE, put
 from pipelines.metastore.pipeline_body import empty_body
 from pipelines.metastore.registry import STOPPED, DriverRow
+from pipelines.metastore.standing_warnings import SHARED_NAME, StandingWarning, StandingWarnings
 from pipelines.scripts.deployment.definition import QueryRecord, Script
 from statestore.errors import Fault
 from statestore.kafka.faults import MESSAGES, kafka_error
@@ -235,7 +236,7 @@ def test_dead_letters_and_lag_are_warnings(world, instance, living_driver, kafka
     Feed(kafka, unique, seed=1).send(5)
     assert ("warning", "Running, far behind") == judged(world, name)[:2]
     shown = page(instance, dg.AssetKey([name, "job"]))
-    assert 5 == shown["lag"] and shown["lag seconds"] > 86_400 and shown["behind"].endswith("(5 offsets)")
+    assert 5 == shown["lag"] and shown["lag seconds"] > 86_400 and shown["behind"].endswith("(5 records)")
 
 
 @pytest.mark.parametrize("fault", Fault)
@@ -265,10 +266,10 @@ def test_starting_does_not_last_for_ever(world, living_driver, monkeypatch):
     world.deploy("sales")
     world.dead_driver("sales", state="stopped")
     assert ("warning", "Starting") == judged(world)[:2]
-    monkeypatch.setattr("ops.observability.verdict.WAITING_S_MAX", 0)
+    monkeypatch.setattr("ops.observability.outcomes.WAITING_S_MAX", 0)
     health, _, cause = judged(world)
     assert "failing" == health and cause.startswith("No driver has started")
-    monkeypatch.setattr("ops.observability.verdict.STARTING_S_MAX", -1)
+    monkeypatch.setattr("ops.observability.outcomes.STARTING_S_MAX", -1)
     for state, health in (("starting", "failing"), ("recovering", "warning")):
         world.driver_row("sales", living_driver, state=state)
         assert health == judged(world)[0]
@@ -295,6 +296,7 @@ def test_a_crash_loop_is_one_event_of_the_job_asset_and_a_failed_check(world, in
         events += report(live.observe_pipelines, instance)
         assert not shown_check(instance, job, "running").passed
     assert 1 == sum(isinstance(each, dg.AssetMaterialization) and each.asset_key == job for each in events)
+    assert [job, overview.KEY] == [each.asset_key for each in events if isinstance(each, dg.AssetObservation)]
 
 
 @pytest.mark.parametrize("state", ["starting", "recovering", "running"])
@@ -343,3 +345,33 @@ def test_the_read_token_sees_that_a_write_fails_but_not_its_error(world, living_
     assert ("warning", True) == (verdict.health, "alice" in verdict.cause)
     assert "alice" not in verdict.headline + public_cause(verdict)
     assert not running_check(verdict)["passed"]
+
+
+def test_a_full_disk_is_named(world, monkeypatch):
+    world.deploy("sales")
+    world.dead_driver("sales")
+    monkeypatch.setattr("ops.drivers.outages._FREE_BYTES_MIN", 2**60)
+    verdict = verdicts(settings_now(), world.registry)["sales"]
+    assert f"The disk of {world.home} is full" in verdict.cause and str(world.home) in verdict.problem.hint
+
+
+def test_a_warning_never_hides_an_error(world):
+    world.deploy("sales")
+    world.dead_driver("sales", state="failed", error="the script failed")
+    world.log.desire("sales", STOPPED)
+    StandingWarnings(world.registry.engine).add(
+        world.registry.pipeline("sales"), StandingWarning("", SHARED_NAME, "a name is shared")
+    )
+    health, _, cause = judged(world)
+    assert "warning" == health and cause.startswith("Last error: the script failed. ") and "a name is shared" in cause
+
+
+def test_a_job_links_only_to_what_can_work(world, tmp_path):
+    world.deploy("sales")
+    script = Script("job.py", "code", queries=(QueryRecord("q", "spark", "", "", "", "", ""),)).to_json()
+    world.log.change(put(PIPELINE, "bronze", {**empty_body(1.0), "script": script}))
+    (tmp_path / "pipelines.toml").write_text('[bronze]\nfile = "job.py"')
+    specs = build_definitions(settings_now(project_dir=tmp_path)).resolve_all_asset_specs()
+    operations = {"snapshot", "verify", "rescale", "replace", "rewind"}
+    found = {each.key.path[0]: operations & each.metadata.keys() for each in specs if each.key.path[-1] == "job"}
+    assert {"sales": operations - {"replace"}, "bronze": {"replace", "rewind"}} == found

@@ -3,7 +3,8 @@
 from contextlib import closing
 
 from ops.drivers.control import driver_log
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from tests.support.ops.status_views import views
 from tests.support.scripts import ScriptWorld
 from tests.support.waiting import await_

@@ -129,7 +129,7 @@ def test_five_states_show_without_a_click_and_their_causes_with_one(stack, page,
     # Healthy, dead letters, and failing user code.
     stack.send("payments", b"not json", SALE)
     await_row(page, "payments", r"Running, with dead letters[\s\S]*caught up")
-    await_row(page, "scores", r"Failing[\s\S]*\d+ (s|min) behind\s+20 offsets[\s\S]*KeyError: 'price'")
+    await_row(page, "scores", r"Failing[\s\S]*\d+ (s|min) behind\s+20 records[\s\S]*KeyError: 'price'")
     await_row(page, "orders", r"Running\s[\s\S]*caught up")
     page.screenshot(path=tmp_path / "overview.png")
     click_for_cause(page, "scores", r"Failing\. In query .*KeyError: 'price'", tmp_path / "user-code.png")
@@ -141,7 +141,7 @@ def test_five_states_show_without_a_click_and_their_causes_with_one(stack, page,
     # Stopped.
     stack.run("stop", "payments")
     stack.send("payments", *[SALE] * 7, age_s=600)
-    await_row(page, "payments", r"Stopped[\s\S]*1\d min behind\s+7 offsets")
+    await_row(page, "payments", r"Stopped[\s\S]*1\d min behind\s+7 records")
     page.screenshot(path=tmp_path / "stopped-overview.png")
     click_for_cause(page, "payments", r"Stopped\. It was stopped", tmp_path / "stopped.png")
 

@@ -100,4 +100,4 @@ def test_a_value_that_cannot_be_cast(fails):
     def save(batch, _):
         batch.selectExpr("int(id)").collect()
 
-    fails(save, "in save", "NumberFormatException: [CAST_INVALID_INPUT]", "set spark.sql.ansi.enabled to false")
+    fails(save, "in save", "NumberFormatException: [CAST_INVALID_INPUT]", "correct the expression")

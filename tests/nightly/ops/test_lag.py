@@ -30,7 +30,7 @@ def test_the_lag_of_a_stopped_join_follows_both_topics_until_its_last_stage_has_
     before, lag, after = time.time(), stopped.lag(), time.time()
     assert 2 == lag.offsets
     assert before - 0.1 <= T0 / 1000 + lag.seconds <= after + 0.1
-    assert lag.text.endswith(" (2 offsets)")
+    assert lag.text.endswith(" (2 records)")
 
     stopped.admin.delete([stopped.payments])
     stopped.admin.await_gone(stopped.payments)

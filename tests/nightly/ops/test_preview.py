@@ -50,7 +50,7 @@ def test_an_agent_gives_counts_and_columns_but_no_values(world, unique, monkeypa
     world.await_("the second sum", produce(34))
     preview = (*deploy, "--replace", "--preview", "--json")
 
-    report = world.command(*preview, "--env", "RATE=2", code=1)
+    report = world.command(*preview, "--env", "RATE=3", code=1)
     (table,) = report["tables"]
     assert (0, 2, 2, ["value"]) == (table["same"], table["only_before"], table["only_after"], table["columns"])
     assert "private" not in str(report) and table["sums"] is None

@@ -23,7 +23,6 @@ from pipelines.metastore.embedded import deploy
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.reads.store_reader import StoreReader
 from statestore.errors import RollforwardError
-from statestore.kafka.admin import Admin
 from statestore.store import Isolation
 from tests.integration.ops.test_dagster_jobs import failure, logged, run
 from tests.integration.ops.test_rescale_command import single
@@ -118,8 +117,7 @@ def test_snapshots_from_before_a_rescale_are_collected_once_old_enough(single):
     (old,) = folder.iterdir()
     single.rescale(2)
     assert [] == single.command("snapshots", "list", name)["snapshots"]
-    admin = Admin(single.settings.kafka_config())
-    findings = table_findings(single.settings, single.registry, admin, name, single.deployed.stage)
+    findings = table_findings(single.settings, single.registry, name, single.deployed.stage.query)
     assert [] == [each for each in findings if not each.passed]
     take_snapshots()
 

@@ -12,7 +12,8 @@ from functools import partial
 import pytest
 
 from ops.drivers import control
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from ops.undo.plan import Request
 from ops.undo.reach import reach_of
 from ops.undo.rewind import abandon, preview, rewind, stop_for_preview

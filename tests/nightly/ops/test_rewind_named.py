@@ -16,7 +16,8 @@ from typer.testing import CliRunner
 
 from ops.cli.main import app
 from ops.dagster.undoing import rewind_pipeline
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from ops.operations.kinds import RewindIn, Work
 from ops.undo.plan import Request
 from ops.undo.rewind import rewind

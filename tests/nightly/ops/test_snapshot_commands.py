@@ -65,7 +65,7 @@ class Ran:
         """Dagster's snapshot-age check, with a limit of 0: the snapshot must include every commit."""
         strict = self.settings.model_copy(update={"check_snapshot_age_s_max": 0.0})
         [deployed] = deployed_stages(self.registry.pipeline(self.name))
-        found = table_findings(strict, self.registry, Admin(strict.kafka_config()), self.name, deployed.query)
+        found = table_findings(strict, self.registry, self.name, deployed.query.name)
         return next(finding for finding in found if finding.check == "snapshot_age")
 
     def figures(self) -> dict[str, dict[str, float]]:

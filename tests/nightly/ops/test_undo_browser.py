@@ -10,8 +10,8 @@ import pytest
 
 from docs.tools.dagster_pages import Dagster, browser_page
 from infra import dagster
-from ops.dagster.links import REWIND_JOB, REWIND_OP, launchpad_link
 from ops.local_stack.start import DAGSTER_MODULE, DAGSTER_START_PAGE, dagster_yaml, stack_environment
+from ops.observability.launchpad import REWIND_JOB, REWIND_OP, launchpad_link
 from tests import ROOT
 from tests.support.agent import AgentWorld
 from tests.support.needs import require_program

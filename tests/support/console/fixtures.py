@@ -69,8 +69,8 @@ class Desk:
             self.services[self.name] = replace(services, servers=servers, snapshots=snapshots_of(self.settings))
             self.run(keep_servers=True)
             servers.snapshot()
-            for publish in self.services.pop(self.name).stop_points.values():
-                publish()
+            for point in self.services.pop(self.name).stop_points.values():
+                point.publish_last()
 
 
 @pytest.fixture

@@ -296,7 +296,7 @@ class OnRollforward(OnSpark):
         self._services = replace(self._services, snapshots=snapshots_of(self.settings), revision=revision)
         self.run()
         self.snapshot()
-        self._services.stop_points[self.query_name]()
+        self._services.stop_points[self.query_name].publish_last()
         return point_store(self.stages()[0], self.settings).newest()
 
     def restore(self, point):

@@ -113,8 +113,8 @@ class Driver(Program):
         if settings.snapshot_on_stop and self.stop_requests < 2:
             with suppress(Unavailable):
                 services.servers.snapshot()
-                for publish in services.stop_points.values():
-                    publish()
+                for point in services.stop_points.values():
+                    point.publish_last()
         services.servers.close()
 
     def abort(self):

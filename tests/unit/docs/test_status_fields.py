@@ -12,13 +12,16 @@ from typer.testing import CliRunner
 from docs.tools.status_fields import OBJECTS
 from ops.cli.main import app
 from ops.mailbox.group import AgentGroup
+from ops.observability.delays import Delay, QueryName, Reason
 from ops.observability.lag import PipelineLag, QueryLag
 from ops.rescaling.advice import Suggestion
 from ops.rescaling.pending import PendingChange
+from ops.undo.progress import UndoProgress
 from pipelines.driver.servers.standbys import Standbys
 from pipelines.host.error_record import ErrorRecord, Frame
 from pipelines.metastore.agents import AgentRow
 from pipelines.metastore.command import PIPELINE, put
+from pipelines.metastore.revisions import GitCommit, with_git
 from pipelines.metastore.standing_warnings import OWED_BACKFILL, StandingWarning, StandingWarnings
 from pipelines.metastore.validate import DESIRED
 from pipelines.scripts.deployment.definition import QueryRecord, Script
@@ -46,6 +49,8 @@ def answer(world, living_driver, monkeypatch) -> dict[str, Any]:
     found = {
         "ops.observability.verdict.measure_lags": dict.fromkeys(("failed", "script", "restoring"), lag),
         "ops.observability.failure._error": error,
+        "ops.observability.verdict.upstream_delay": Delay(QueryName("failed", "cities"), Reason.FAILING, seconds=2),
+        "ops.observability.verdict.read_progress": {"failed": UndoProgress("check", "", is_running=True)},
         "ops.rescaling.advice.suggest_rescale": advice,
         "ops.rescaling.advice.suggest_one_task": advice,
         "ops.rescaling.pending.pending_change": PendingChange("rescale", 4, "Run it again."),
@@ -61,6 +66,7 @@ def answer(world, living_driver, monkeypatch) -> dict[str, Any]:
     query = QueryRecord("copy", "spark", "it has no state", "checkpoint", "topic", "at-least-once", "")
     script = Script("job.py", "", queries=(query,)).to_json()
     body = {"sql": "", "sources": [], "queries": [], "deployed_at": 0.0, "script": script}
+    body = with_git(body, GitCommit("1f"))
     world.log.change(put(PIPELINE, "script", body), put(DESIRED, "script", {"state": "stopped"}))
     owed = StandingWarning("copy", OWED_BACKFILL, "It is undone.", 0, 3_600_000)
     StandingWarnings(world.registry.engine).add(world.registry.pipeline("script"), owed)

@@ -12,8 +12,10 @@ from ops.drivers.supervision import NextAttempt
 from ops.machine.environment import settings_now
 from ops.observability.failure import Failure, with_way_back
 from ops.observability.lag import PipelineLag
+from ops.observability.outcomes import letters_cause
 from ops.observability.report_text import report_text, timeline
-from ops.observability.verdict import Health, State, Verdict, letters_cause, verdicts
+from ops.observability.states import Health, State
+from ops.observability.verdict import Verdict, verdicts
 from ops.scripts.deploy import _is_healthy
 from pipelines.config.secrets import Secrets
 from pipelines.delivery.base import sink_failed
@@ -44,7 +46,7 @@ def test_the_report_has_the_time_the_line_the_error_and_the_next_step():
     failure = Failure(error, TWO_PM + 120, TWO_PM + 90, following=NextAttempt(5, TWO_PM + 680))
     verdict = Verdict("shop", State.FAILED, Health.FAILING, "Failing", "", PipelineLag(), None, failure=failure)
     assert [
-        "shop is failing since 14:02 UTC, when revision 2 began. Attempt 5 follows in 80 s.",
+        "shop is failing since 1970-01-01 14:02 UTC, when revision 2 began. Attempt 5 follows in 80 s.",
         "  query hourly, shop.py:10 in save",
         "      print(amount)",
         "  NameError: no `amount`",
@@ -54,7 +56,7 @@ def test_the_report_has_the_time_the_line_the_error_and_the_next_step():
 
 def test_a_revision_that_ran_for_a_day_is_not_blamed():
     failure = Failure(replace(TYPO, revision=2), TWO_PM + 86_400, TWO_PM, attempt=3)
-    expected = "failing since 14:00 UTC. Revision 2 began at 1970-01-01 14:00 UTC. Attempt 3 is in progress."
+    expected = "failing since 1970-01-02 14:00 UTC. Revision 2 began at 1970-01-01 14:00 UTC. Attempt 3 is in progress."
     assert expected == timeline(failure, failure.since)
 
 
@@ -120,7 +122,8 @@ def test_an_error_stays_text_and_the_read_token_sees_none_of_it(world, start):
     start({}).end("failed", "<script>", cause=ErrorRecord("<script>", odd, "<script>", odd, frames, {"topic": odd}))
     for view in views(settings_now(), world.registry, "shop"):
         assert "<script>\\x1b[2J" in view and "\x1b" not in view
-    assert "<script>" not in page_html(settings_now())
+    # The page has one script of its own.
+    assert 1 == page_html(settings_now()).count("<script>")
     assert "script&gt;" not in page_html(settings_now(), shows_errors=False)
 
 
@@ -206,8 +209,8 @@ def test_a_script_that_has_finished_after_a_failed_write_keeps_the_warning(world
     assert (Health.WARNING, False) == (verdict.health, running_check(verdict)["passed"])
 
 
-@pytest.mark.parametrize(("state", "health"), [("finished", Health.WARNING), ("stopped", Health.STOPPED)])
-def test_a_restore_point_that_an_end_has_missed_is_shown(world, living_driver, state, health):
+@pytest.mark.parametrize("state", ["finished", "stopped"])
+def test_a_restore_point_that_an_end_has_missed_is_shown(world, living_driver, state):
     world.deploy("shop")
     error = "query hourly gets no new restore points: the disk is full"
     world.driver_row("shop", living_driver, state=state, error=error, progress={"trouble": "no-points"})
@@ -215,7 +218,7 @@ def test_a_restore_point_that_an_end_has_missed_is_shown(world, living_driver, s
     living_driver.wait()
     world.log.desire("shop", "stopped")
     verdict = verdict_of(world)
-    assert health == verdict.health
+    assert Health.WARNING == verdict.health
     text = " ".join(report_text(verdict).split())
     assert "gets no new restore points" in text and "write" not in text
 

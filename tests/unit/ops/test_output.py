@@ -114,7 +114,8 @@ def test_no_command_prints_by_itself():
         f"{path.name}:{node.lineno}"
         for path in (ROOT / "ops" / "cli").glob("*.py")
         for node in ast.walk(ast.parse(path.read_bytes()))
-        if path.name != "output.py" and isinstance(node, ast.Call) and ast.unparse(node.func) in own_ways
+        # The entry point must answer Ctrl-C before anything is imported.
+        if path.name != "entry.py" and isinstance(node, ast.Call) and ast.unparse(node.func) in own_ways
     ]
     assert [] == found
 

@@ -11,7 +11,8 @@ from ops.cli.main import app
 from ops.dagster.deployed import deployed
 from ops.dagster.status import job_metadata, running_check
 from ops.machine.environment import settings_now
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from pipelines.metastore.recomputes import Recomputes
 from pipelines.metastore.standing_warnings import LOST_CHECKPOINT, OWED_BACKFILL, StandingWarning, StandingWarnings
 from tests.support.ops.dagster_world import living_driver, world

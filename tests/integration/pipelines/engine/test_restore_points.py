@@ -80,8 +80,12 @@ def world(settings, unique, monkeypatch):
 
 def test_points_at_the_start_a_stop_and_each_replacement(world):
     world.feed("a b c")
+    last = world.services.stop_points["q"]
+    last.publish_last()
+    assert last.final_warning.startswith("query q has no restore point of its end: a task's snapshot is missing")
     world.services.servers.snapshot()
-    world.services.stop_points["q"]()
+    last.publish_last()
+    assert "" == last.final_warning
     # The stop's point serves this replacement, whose driver then crashes in a batch.
     world.configure(revision=2)
     world.feed("a").points.flush()
@@ -137,7 +141,7 @@ def test_a_point_has_its_sinks_mark_and_is_taken_neither_inside_a_trigger_nor_by
     world.services.servers.snapshot()
     new = world.feed("d")
     old.points.end()
-    world.services.stop_points["q"]()
+    world.services.stop_points["q"].publish_last()
     assert [] == world.listed()
     assert {"rows": 4} == new.points.take(INTERVAL).sink
 

@@ -17,6 +17,7 @@ import ops.dagster.reported_failures
 import ops.drivers.restarts
 import ops.mailbox.tables
 import ops.operations.table
+import ops.undo.progress
 import pipelines.metastore.data_starts
 import pipelines.metastore.migrations
 import pipelines.metastore.positions
@@ -31,6 +32,7 @@ from statestore.errors import FormatUnsupported, InvalidConfig
 
 assert (
     ops.alerts.incidents
+    and ops.undo.progress
     and pipelines.metastore.tables
     and pipelines.metastore.recomputes
     and pipelines.metastore.registry
@@ -67,6 +69,7 @@ def test_tables_from_before_migrations_existed_are_upgraded(url: str) -> None:
             "warnings",
             "table_summaries",
             "trust",
+            "undo_progress",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         connection.execute(text("ALTER TABLE drivers DROP COLUMN metrics_port"))
@@ -190,6 +193,7 @@ def revert_to_0012(connection):
     connection.execute(text("DROP TABLE operations"))
     connection.execute(text("DROP TABLE warnings"))
     connection.execute(text("DROP TABLE table_summaries"))
+    connection.execute(text("DROP TABLE undo_progress"))
     connection.execute(text("DROP TABLE trust"))
     connection.execute(text("ALTER TABLE batches DROP COLUMN complete_ms"))
     connection.execute(text("ALTER TABLE drivers DROP COLUMN progress"))

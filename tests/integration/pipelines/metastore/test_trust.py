@@ -18,7 +18,8 @@ from ops.drivers.own_drivers import is_of_home
 from ops.drivers.restarts import Action
 from ops.drivers.supervision import Observer, decide
 from ops.local_stack.stop import stop_pipelines
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from pipelines.host.processes import started_of
 from pipelines.metastore import trust
 from pipelines.metastore.command import CODE, PIPELINE, drop, put

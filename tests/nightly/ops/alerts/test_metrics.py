@@ -16,7 +16,6 @@ from ops.observability.top import collect
 from pipelines.metastore.deploy import deployed_stages
 from pipelines.metrics.catalogue import LAG_OFFSETS, LAG_SECONDS, METRICS, RECOVERY_DONE, WATERMARK
 from pipelines.metrics.endpoint import targets_folder
-from statestore.kafka.admin import Admin
 from tests.support.crash.fixtures import DRIVERS, Start, deploy, feed
 from tests.support.feed import Feed
 from tests.support.pipeline import PipelineUnderTest
@@ -44,8 +43,7 @@ def checked(pipeline: PipelineUnderTest, *, lag: int = 0) -> dict[str, bool]:
     """Which checks of the table pass, with this bound for its lag."""
     settings = pipeline.settings.model_copy(update={"check_lag_records_max": lag})
     [deployed] = deployed_stages(pipeline.registry.pipeline(pipeline.name))
-    admin = Admin(settings.kafka_config())
-    found = table_findings(settings, pipeline.registry, admin, pipeline.name, deployed.query)
+    found = table_findings(settings, pipeline.registry, pipeline.name, deployed.query.name)
     return {finding.check: finding.passed for finding in found}
 
 

@@ -146,7 +146,7 @@ def test_read_only_commands_cover_every_stage_and_drop_deletes_the_internal_topi
     settings, registry, name = world.settings, world.registry, world.name
     registry.add_batch(BatchRow(pipeline=name, finished_at=1.0, **vars(world.done[-1])))
     world.send("c d e", source=1)
-    health = table_findings(settings, registry, world.admin, name, world.stages[1][0].stage)
+    health = table_findings(settings, registry, name, world.stages[1][0].stage.query)
     assert [] == [finding.error for finding in health if finding.error]
     assert [3.0] == [finding.value for finding in health if finding.check == "lag"]
     assert world.sources == source_topics(registry, name)

@@ -7,7 +7,7 @@ import confluent_kafka as ck
 import pytest
 
 from ops.drivers import control
-from ops.observability.verdict import driver_state
+from ops.observability.outcomes import driver_state
 from statestore.kafka.admin import Admin
 from tests.nightly.matrix.script import caught_up
 from tests.support.feed import create_topic, read_topic

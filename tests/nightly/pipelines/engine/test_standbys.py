@@ -8,7 +8,8 @@ from typer.testing import CliRunner
 from ops.cli.main import app
 from ops.dagster.deployed import deployed
 from ops.dagster.status import job_metadata
-from ops.observability.verdict import Health, verdicts
+from ops.observability.states import Health
+from ops.observability.verdict import verdicts
 from tests.support.pipeline import settings_for
 from tests.support.pooled_pipeline import Running
 from tests.support.server_pool import Pool

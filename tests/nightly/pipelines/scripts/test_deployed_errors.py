@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from ops.drivers import control
-from ops.observability.verdict import driver_state
+from ops.observability.outcomes import driver_state
 from pipelines.config.names import dead_letter_topic
 from statestore.failpoints import ISOLATE_POINTS, arm, is_armed
 from tests.support.scripts import ScriptWorld
@@ -95,7 +95,7 @@ def test_a_malformed_timestamp_fails_the_run_or_is_one_dead_letter_and_one_log_l
     print(log)
     assert f"topic=`{world.name}` partition=`0` offset=`75`" in log and command in log
     status = " ".join(world.command("status", world.name).stdout.split())
-    for part in ("CAST_INVALID_INPUT", "partition: 0, offset: 75", "spark.sql.ansi.enabled to false", command):
+    for part in ("CAST_INVALID_INPUT", "partition: 0, offset: 75", "correct the expression", command):
         assert part in status
     assert ([], []) == (results_of(world), letters_of(world))
 

@@ -14,7 +14,7 @@ from pipelines.spark.streams import stop_query
 from tests.support.scripts import ScriptWorld
 from tests.support.waiting import await_
 
-SETTING = "spark.sql.ansi.enabled to false"
+ADVICE = "correct the expression"
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_the_cause_of_a_failed_query_comes_first(lines):
     for writer in (cast.writeStream.format("noop"), collected):
         error = reported(writer)
         assert "[CAST_INVALID_INPUT] The value 'word'" in error.fields["error"][:120]
-        assert SETTING in error.hint
+        assert ADVICE in error.hint
 
 
 def test_stopping_a_query_cancels_its_running_job(lines, script_spark):
@@ -82,6 +82,6 @@ def test_a_spark_3_script_gets_one_error_that_names_the_ansi_setting(settings, u
     world.write("job.py", script)
     shown = " ".join(world.deploy(code=1).stderr.split())
     world.close()
-    assert (shown.count("[DATATYPE_MISMATCH"), shown.count(SETTING)) == (1, 1), shown
+    assert (shown.count("[DATATYPE_MISMATCH"), shown.count(ADVICE)) == (1, 1), shown
     assert 'job.py", line 4' in shown
     assert "StreamingRelation" not in shown
