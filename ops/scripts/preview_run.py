@@ -61,7 +61,7 @@ class PreviewRun:
                     reason = self._why_not_after_upstream(member, members)
                     trial.left_out[member.name] = reason or "the script fails before its first wait"
         report = judge(trial, self._space.folder)
-        if not any(each.verdict == DIFFERENT and not (each.changes and each.rows.is_same) for each in report.tables):
+        if all(each.rows.is_same and (each.verdict != DIFFERENT or each.changes) for each in report.tables):
             return report
         trial.again = Side()
         for deployed, tasks in self._done:
@@ -89,8 +89,9 @@ class PreviewRun:
                 self._check_deploy(script.request, deployed, old, new)
             tasks = []
             for member in members:
-                if reason := self._why_not_after_upstream(member, members) or _why_not(
-                    member, old, new, script.request
+                reason = self._why_not_after_upstream(member, members)
+                if reason := reason or _why_not(
+                    member, old, new, script.request, is_called=member.name in trial.called
                 ):
                     trial.left_out[member.name] = reason
                 elif task := self._prepared(before, member, old, new):
@@ -182,7 +183,7 @@ class PreviewRun:
             side.add(own, self._space.result(child))
 
 
-def _why_not(member: Member, old: Reached, new: Reached, request: Request) -> str:
+def _why_not(member: Member, old: Reached, new: Reached, request: Request, *, is_called: bool) -> str:
     """Why a query is left out, given both revisions of its script."""
     query = member.query
     if query not in old.shapes:
@@ -194,6 +195,10 @@ def _why_not(member: Member, old: Reached, new: Reached, request: Request) -> st
         )
     if query in request.start_fresh:
         return "--start-fresh discards its position"
+    if any(each.starts_afresh for side in (old, new) for each in side.inspection.script.queries if each.name == query):
+        return "the script discards its checkpoint at every start, and so reads its input again"
+    if not is_called and bool(old.shapes[query].function) != bool(new.shapes[query].function):
+        return f"only one side has a function, so it needs --call {member.name}"
     return "" if old.shapes[query].sources == new.shapes[query].sources else "this code reads other sources"
 
 

@@ -137,7 +137,7 @@ class Inspector:
         self._secrets, self._queries = variables.Secrets(), Queries(self._pause)
         self._notices: list[str] = []
         self._option_notices = list(request.notices)
-        self._reads, self._deletions = VariableReads(self._environment), Deletions()
+        self._reads, self._deletions = VariableReads(self._environment), self._new_deletions()
         journal = CheckJournal(settings.home, request.pipeline, self._secrets.masked)
         self.creations = Creations(
             self._deletions, journal if self._is_deploy else None, keeps_empty=not request.is_dry_run
@@ -187,6 +187,9 @@ class Inspector:
     def secrets(self) -> variables.Secrets:
         """Those that the script is known to hold."""
         return self._secrets
+
+    def _new_deletions(self) -> Deletions:
+        return Deletions()
 
     def take_back(self) -> None:
         """Remove all that the script has created, and warn of what remains. Another thread may be in `run`."""

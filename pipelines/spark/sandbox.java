@@ -36,6 +36,8 @@ public class Sandbox {
     private final String scratch;
     private final File overlay, journal, sharedPins;
     private final Map pins = new ConcurrentHashMap(), pinnedTimes = new ConcurrentHashMap();
+    // By the key of each table that was read, its real file system.
+    private final Map realSystems = new ConcurrentHashMap();
     private final Set deleted = ConcurrentHashMap.newKeySet();
     private final Set written = ConcurrentHashMap.newKeySet();
     private final Map opened = new ConcurrentHashMap();
@@ -90,6 +92,25 @@ public class Sandbox {
         return String.join("\n", found);
     }
 
+    public String hiddenDefinition(String url) throws IOException {
+        String table = key(new Path(url)), found = "";
+        FileSystem real = (FileSystem) realSystems.get(table);
+        Long pin = (Long) pins.get(table);
+        if (real == null || pin == null) return found;
+        for (long version = pin.longValue() + 1; ; version++) {
+            Path commit = new Path(url + DELTA_LOG, String.format("%020d.json", new Object[] {Long.valueOf(version)}));
+            if (!real.exists(commit)) return found;
+            FSDataInputStream stream = real.open(commit);
+            try {
+                for (String line : new String(stream.readAllBytes(), StandardCharsets.UTF_8).split("\n")) {
+                    if (line.startsWith("{\"metaData\"")) found = line;
+                }
+            } finally {
+                stream.close();
+            }
+        }
+    }
+
     public void showDeletedData() {
         showsDeletedData = true;
     }
@@ -134,6 +155,7 @@ public class Sandbox {
                 if (deleted.contains(each)) return false;
             }
         }
+        if (key.contains(DELTA_LOG)) realSystems.put(key.substring(0, key.indexOf(DELTA_LOG)), real);
         if (key.endsWith(DELTA_LOG) || key.endsWith(SINK_LOG)) return !isPinnedEmpty(parentOf(key));
         Matcher entry = LOG_ENTRY.matcher(key);
         if (!entry.matches()) return true;

@@ -96,9 +96,18 @@ class Sandbox:
         """Of the real files without a pinned version that were read since the last call, those written after this time."""
         return sorted(map(_location, self._java.takeOpenedAfter(since_ms).splitlines()))
 
+    def hidden_definition(self, url: str) -> str:
+        """The last `metaData` action among the commits of a Delta table that its pin hides; empty if they have none."""
+        return str(self._java.hiddenDefinition(url))
+
     def show_deleted_data(self) -> None:
         """From now on, let the files be read that VACUUM has deleted."""
         self._java.showDeletedData()
+
+
+def local_files(side: Path) -> Path:
+    """The folder below which a side's sandbox has this machine's files, each at its absolute path."""
+    return side / "files" / "file" / "_"
 
 
 def add_agent(folder: Path) -> None:

@@ -13,6 +13,7 @@ from pipelines.tables.delta.commit import FileId as FileId
 from pipelines.tables.delta.edited_rows import rows_in
 from pipelines.tables.delta.log import DeltaLog, metadata_of
 
+_RULES = ("delta.constraints.", "delta.appendOnly")
 _Files = dict[FileId, Mapping[str, Any]]
 
 
@@ -39,6 +40,10 @@ class NetChanges:
         self.layout = _layout(self._final)
         self.earlier = _layout(self._earlier) if before >= 0 else None
 
+    def ends_with(self, definition: str) -> bool:
+        """Whether they leave the table with the columns, partitions and constraints of this `metaData` action."""
+        return _demands(json.loads(definition)["metaData"]) == _demands(metadata_of(self._final))
+
     def added_rows(self) -> DataFrame:
         """Those of the `added` files, of which there must be one."""
         return rows_in(self._log, self._final, list(self.added.values()))
@@ -50,7 +55,18 @@ class NetChanges:
 
 def _layout(snapshot: Any) -> Layout:
     metadata = metadata_of(snapshot)
-    return Layout(StructType.fromJson(json.loads(metadata["schemaString"])), metadata["partitionColumns"])
+    return Layout(_schema(metadata), metadata["partitionColumns"])
+
+
+def _demands(metadata: Mapping[str, Any]) -> object:
+    """What a table's definition demands of a write."""
+    columns = [(each.name, each.dataType.simpleString(), each.nullable) for each in _schema(metadata)]
+    rules = {name: value for name, value in metadata.get("configuration", {}).items() if name.startswith(_RULES)}
+    return columns, metadata["partitionColumns"], rules
+
+
+def _schema(metadata: Mapping[str, Any]) -> StructType:
+    return StructType.fromJson(json.loads(metadata["schemaString"]))
 
 
 def _net_files(actions: Collection[Mapping[str, Any]]) -> tuple[_Files, _Files]:

@@ -63,7 +63,7 @@ class Shape:
     """What has to agree between the two revisions of a query, and what the report says of it.
 
     state: on the engine, the layout of its stores.
-    function: the name of its `foreachBatch` or `foreach` function, if it has one.
+    function: the name of its `foreachBatch` or `foreach` function, if it has one. The latter `is_per_row`.
     topics: those that it reads.
     """
 
@@ -72,6 +72,7 @@ class Shape:
     watermarks: tuple[str, ...]
     function: str
     topics: tuple[str, ...]
+    is_per_row: bool = False
 
 
 @dataclass(frozen=True)
@@ -110,7 +111,7 @@ class Task(NamedTuple):
 class QueryRun:
     """One side's run of a query.
 
-    sink: the key of the `Output` that has the rows of these `columns`; empty if its function was called.
+    sink: the key of the `Output` that has the rows of these `columns`. For a function, they are its input.
     changing_input: what it has read, besides pinned tables, that may differ between the sides.
     is_skipped: a query upstream of it has failed.
     """
@@ -142,6 +143,7 @@ class Output:
     earlier: for a Delta table that existed, its definition at the pinned version.
     removed: the files of that version that it no longer has. `removed_rows` is the folder for the rows of some.
     obstacle: why its rows are not known.
+    is_outdated: the real table has since got another definition than the side has left it with.
     """
 
     key: str
@@ -152,6 +154,7 @@ class Output:
     earlier: Definition | None = None
     removed: frozenset[FileId] = frozenset()
     obstacle: str = ""
+    is_outdated: bool = False
 
     @property
     def removed_rows(self) -> Path:
@@ -166,6 +169,7 @@ class Replayed:
     deletions: the real files and folders that it would have deleted, also in the pipelines before.
     skipped: its calls to Spark that could not be redirected, and whose rows are not known.
     notices: what Python was kept from.
+    files: a hash of each file that Python has written, also in the pipelines before.
     """
 
     runs: Mapping[str, QueryRun]
@@ -174,3 +178,4 @@ class Replayed:
     deletions: frozenset[str] = frozenset()
     skipped: tuple[str, ...] = ()
     notices: tuple[str, ...] = ()
+    files: Mapping[str, str] = field(default_factory=dict)

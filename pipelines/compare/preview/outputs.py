@@ -20,6 +20,7 @@ from pipelines.compare.stock import kafka_records
 from pipelines.config.locations import canonical_location, normalized_location
 from pipelines.config.masking import without_secrets
 from pipelines.script_runtime.hosting.python_files import is_within
+from pipelines.scripts.compiler.kafka_options import SERVERS
 from pipelines.spark.errors import SPARK_ERRORS
 from pipelines.spark.hadoop import Folder, glob_escaped
 from pipelines.spark.root_cause import summary
@@ -32,6 +33,9 @@ from pipelines.tables.net_changes import FileId, Layout, NetChanges
 from pipelines.tables.writer import Writer
 from pipelines.tables.writes.base import Write
 
+# The readers of any other format depend on the options of its writer, other than these.
+_SELF_DESCRIBING = ("parquet", "orc", "avro")
+_OF_STORAGE = ("compression", "maxrecordsperfile", "partitionoverwritemode", "retention")
 _COMMIT = re.compile(r"(.*)/_delta_log/(\d{20})\.json")
 
 
@@ -85,7 +89,7 @@ class Outputs:
         kind, target, shown = write.destination({})
         if kind == "kafka":
             options = {name.lower(): value for name, value in write.options.items()}
-            self.capture(topic_name(target), kafka_records(write.frame, Writer(kind, options)))
+            self.capture(topic_name(target), kafka_records(write.frame, Writer(kind, options)), **brokers_of(options))
         else:
             self.capture(without_secrets(shown), write.frame, mode=write.mode)
 
@@ -153,9 +157,9 @@ class Outputs:
 
         self._exports[key] = export
         earlier = _table_definition(changes.earlier) if changes.earlier else None
-        return replace(
-            self._at(key, _table_definition(changes.layout)), earlier=earlier, removed=frozenset(changes.removed)
-        )
+        output, today = self._at(key, _table_definition(changes.layout)), self._sandbox().hidden_definition(url)
+        is_outdated = bool(today) and not changes.ends_with(today)
+        return replace(output, earlier=earlier, removed=frozenset(changes.removed), is_outdated=is_outdated)
 
     def _plain(self, session: SparkSession, key: str, folder: _PlainFolder) -> Output:
         names = list(_data_files(self._sandbox().local_path(folder.url)))
@@ -171,6 +175,12 @@ class Outputs:
 
         self._exports[key] = export
         layout = {"format": folder.format, **({"partitions": max(partitions)} if names else {})}
+        if folder.format not in _SELF_DESCRIBING:
+            options = {name.lower(): value for name, value in folder.options.items()}
+            shown = (name for name in sorted(options) if name not in _OF_STORAGE and "." not in name)
+            layout["options"] = without_secrets(", ".join(f"{name}={options[name]}" for name in shown))
+        if folder.format == "csv":
+            layout["order of the columns"] = ", ".join(folder.schema.names)
         return self._at(key, _definition(folder.schema, layout))
 
     def _other_files(self, session: SparkSession) -> Iterator[Output]:
@@ -181,6 +191,16 @@ class Outputs:
             if is_data and self._sandbox().local_path(url).exists():
                 output = self._output(key, key.rpartition("/")[2], [writer], Definition(()))
                 yield replace(output, obstacle="it is not a table, and was not written by `DataFrame.write`")
+
+
+def brokers_of(options: Mapping[str, str]) -> dict[str, str]:
+    """The part of an output's layout for a Kafka sink with these options; empty for any other."""
+    return {"brokers": ",".join(sorted(options[SERVERS].replace(" ", "").split(",")))} if SERVERS in options else {}
+
+
+def input_name(query: str) -> str:
+    """The name and the key of the output with the rows that a query's function gets."""
+    return f"input of {query}"
 
 
 def topic_name(topic: str) -> str:

@@ -4,7 +4,7 @@ Each batch is written into the offset log first. Spark then takes it for an unfi
 """
 
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from pipelines.compare.lineage import Lineage
 from pipelines.compare.preview.batches import Batch, Batches
 from pipelines.compare.preview.case import QueryRun, Task, Versions
 from pipelines.compare.preview.guard import is_redirected
-from pipelines.compare.preview.outputs import Outputs, key_of, topic_name
+from pipelines.compare.preview.outputs import Outputs, brokers_of, input_name, key_of, topic_name
 from pipelines.compare.stock import kafka_records
 from pipelines.config.masking import without_secrets
 from pipelines.delivery.guarantees import describe_sink
@@ -70,8 +70,6 @@ class Replay:
                 self._run(batch._replace(starts=batch.ends), time_ms + batch.step)
             count += 1
         records = 0 if self._task.member.upstream else batches.records
-        if self._is_called:
-            return QueryRun(records=records, batches=count)
         return QueryRun(self._sink_key(), Lineage(self._frame).columns, records, count)
 
     def _begin(self) -> None:
@@ -106,18 +104,21 @@ class Replay:
 
     def _stream_writer(self) -> DataStreamWriter:
         said, writer = self._writer, DataStreamWriter(self._frame)
-        if self._is_called:
-            return writer.foreach(said.function) if said.format == "foreach" else writer.foreachBatch(said.function)
+        if self._is_called and said.format == "foreach":
+            return writer.foreach(said.function)
         if not self._writes_sink:
-            name, layout = self._sink_key(), self._layout()
-            return writer.foreachBatch(lambda rows, _batch_id: self._outputs.capture(name, rows, **layout))
+            return writer.foreachBatch(self._take_batch)
         writer.format(said.format).options(**self._options)
         if said.partition_by:
             writer.partitionBy(*said.partition_by)
         return writer.clusterBy(*said.cluster_by) if said.cluster_by else writer
 
-    def _layout(self) -> Mapping[str, str]:
-        return {"output mode": self._writer.output_mode}
+    def _take_batch(self, rows: DataFrame, batch_id: int) -> None:
+        """A function's input counts even if it is called, since it may pass that on through Python."""
+        said = self._writer
+        self._outputs.capture(self._sink_key(), rows, **{"output mode": said.output_mode}, **brokers_of(said.options))
+        if self._is_called:
+            said.function(rows, batch_id)
 
     def _sink_key(self) -> str:
         writer = self._writer
@@ -125,7 +126,7 @@ class Replay:
             path = open_sink(self._session, writer).path
             return path and key_of(Folder(self._session, path).url())
         if writer.function is not None:
-            return f"input of {self._task.member.name}"
+            return input_name(self._task.member.name)
         if writer.format.lower() == "kafka":
             return topic_name(writer.options.get("topic", ""))
         has_target = writer.table is not None or "path" in writer.options

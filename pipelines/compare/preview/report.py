@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pipelines.compare.preview.case import TOP, Member, Output, QueryRun, Replayed, Shape, Start
-from pipelines.compare.preview.outputs import topic_name
+from pipelines.compare.preview.outputs import input_name, topic_name
 from pipelines.compare.preview.verdict import TableResult, Written, judge_output
 from pipelines.compare.verdict import DIFFERENT, NOT_COMPARED, SAME
 from pipelines.host.error_record import ErrorRecord
@@ -27,6 +27,7 @@ class Side:
     deletions: frozenset[str] = frozenset()
     skipped: tuple[str, ...] = ()
     notices: tuple[str, ...] = ()
+    files: Mapping[str, str] = field(default_factory=dict)
 
     def add(self, replayed: Replayed, exported: Mapping[str, Output]) -> None:
         """Take in a pipeline, whose outputs have been `exported`."""
@@ -35,6 +36,7 @@ class Side:
         self.deletions |= replayed.deletions
         self.skipped += replayed.skipped
         self.notices += replayed.notices
+        self.files = replayed.files
         for key, output in exported.items():
             earlier = self.outputs.get(key, output)
             self.outputs[key] = replace(output, writers=output.writers | earlier.writers)
@@ -109,11 +111,10 @@ class Report:
 
 def judge(trial: Trial, work: Path) -> Report:
     """Compare the sides. Temporary files go to `work`."""
-    before, after, again = trial.before, trial.after, trial.again
-    tables = {
-        key: judge_output(before.written(key), after.written(key), work, None if again is None else again.written(key))
-        for key in before.outputs | after.outputs
-    }
+    before, after = trial.before, trial.after
+    tables = {key: _judged(key, trial, work) for key in before.outputs | after.outputs}
+    for query in trial.called:
+        _weigh_input(query, tables)
     doubts = {each.name: _doubt_of(each, trial, tables) for each in trial.members}
     for member in trial.members:
         inherited = (f"it reads what {name} writes, which is not compared" for name in member.upstream if doubts[name])
@@ -125,7 +126,37 @@ def judge(trial: Trial, work: Path) -> Report:
     known = {each.name for each in trial.members}
     queries += [QueryResult(name, NOT_COMPARED, why) for name, why in trial.left_out.items() if name not in known]
     skipped = (f"the change of {each} cannot be redirected" for each in dict.fromkeys(before.skipped + after.skipped))
-    return Report(results, queries, [*trial.doubts, *skipped], trial.rejection)
+    return Report(results, queries, [*trial.doubts, *skipped, *_python_files(trial)], trial.rejection)
+
+
+def _judged(key: str, trial: Trial, work: Path) -> TableResult:
+    before, after, again = trial.before, trial.after, trial.again
+    repeated = None if again is None else again.written(key)
+    table = judge_output(before.written(key), after.written(key), work, repeated, is_changed=trial.is_changed)
+    if again is not None and (key in before.outputs) != (key in after.outputs):
+        unstable = ((before.outputs | again.outputs)[each] for each in before.outputs.keys() ^ again.outputs.keys())
+        if any(each.writers & table.writers for each in unstable):
+            return table.not_compared("the deployed revision writes to other places in each run")
+    return table
+
+
+def _weigh_input(query: str, tables: dict[str, TableResult]) -> None:
+    """Keep the result for a called function's input only if it says more than those for its writes."""
+    key = input_name(query)
+    written = {each.verdict for each in tables.values() if query in each.writers and each.key != key}
+    if key not in tables or not written:
+        return
+    given = tables.pop(key)
+    if written == {SAME} and given.verdict != SAME:
+        tables[key] = given.not_compared("the function writes the same through Spark, but does not get the same rows")
+
+
+def _python_files(trial: Trial) -> Iterator[str]:
+    before, after = trial.before.files, trial.after.files
+    if trial.is_changed and (
+        others := sorted(path for path in {*before, *after} if before.get(path) != after.get(path))
+    ):
+        yield f"the sides write other files through Python, such as {others[0]}"
 
 
 def _matters(table: TableResult) -> bool:
@@ -140,6 +171,8 @@ def _has_rows(table: TableResult) -> bool:
 def _doubt_of(member: Member, trial: Trial, tables: Mapping[str, TableResult]) -> str:
     """Why the rows of a query show neither that it is the same nor that it differs; empty if they do."""
     name, sides = member.name, (trial.before, trial.after)
+    if outdated := _outdated(name, trial):
+        return outdated
     if any(side.has_stopped(name) for side in sides):
         return f"{name} has not finished"
     if changing := [each for side in sides for each in side.runs.get(name, QueryRun()).changing_input]:
@@ -149,6 +182,12 @@ def _doubt_of(member: Member, trial: Trial, tables: Mapping[str, TableResult]) -
         if (table := tables.get(topic_name(topic))) is not None and table.verdict != SAME:
             return f"{name} has read the topic {topic} as it is, not as this code would write it"
     return ""
+
+
+def _outdated(query: str, trial: Trial) -> str:
+    tables = (each.name for each in trial.before.outputs.values() if each.is_outdated and query in each.writers)
+    way_on = "preview again once a later point has input after it"
+    return next((f"the definition of {each} has changed since the restore point; {way_on}" for each in tables), "")
 
 
 def _earned(
@@ -183,6 +222,8 @@ def _query_result(member: Member, trial: Trial, tables: Sequence[TableResult]) -
     if before.failure is not None:
         reason = "both sides fail" if after.failure else "the deployed revision fails on this input"
         return QueryResult(name, NOT_COMPARED, reason, after.failure or before.failure)
+    if after.failure is not None and (outdated := _outdated(name, trial)):
+        return QueryResult(name, NOT_COMPARED, outdated, after.failure)
     if after.failure is not None:
         return QueryResult(name, DIFFERENT, "it fails after this deploy", after.failure)
     if name in trial.left_out or before.is_skipped or after.is_skipped:
@@ -190,12 +231,16 @@ def _query_result(member: Member, trial: Trial, tables: Sequence[TableResult]) -
 
     old, new = trial.before.shapes[name], trial.after.shapes.get(name)
     uncalled = "" if name in trial.called else (new or old).function or old.function
-    result = QueryResult(name, SAME, "", None, uncalled, trial.starts[name].why_empty, before.batches)
+    # A call of a `foreach` function would show nothing, since that cannot write through Spark.
+    to_call = "" if old.is_per_row else uncalled
+    result = QueryResult(name, SAME, "", None, to_call, trial.starts[name].why_empty, before.batches)
     verdicts = {each.verdict for each in tables if name in each.writers}
     if new is None:
         return replace(result, verdict=DIFFERENT, reason="this code no longer starts it")
     if not verdicts:
-        return replace(result, verdict=NOT_COMPARED, reason=_NO_ROWS)
+        is_blind = old.is_per_row and not uncalled
+        reason = "the rows of a `foreach` function are compared only without --call" if is_blind else _NO_ROWS
+        return replace(result, verdict=NOT_COMPARED, reason=reason)
     if verdicts != {SAME}:
         return replace(result, verdict=DIFFERENT if DIFFERENT in verdicts else NOT_COMPARED)
     if old.watermarks != new.watermarks:

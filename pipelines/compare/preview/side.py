@@ -5,6 +5,7 @@ The script takes over the process, which must exit afterwards.
 
 import linecache
 import os
+import shutil
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
@@ -40,7 +41,8 @@ from pipelines.metastore.registry import Registry
 from pipelines.plan.migration import stage_slots
 from pipelines.plan.stage import Stage
 from pipelines.script_runtime.hosting.context import ScriptContext
-from pipelines.script_runtime.hosting.workers import GUARDS_FILES
+from pipelines.script_runtime.hosting.scratch_files import ScratchFiles
+from pipelines.script_runtime.hosting.workers import SIDE_FOLDER
 from pipelines.script_runtime.inspection import Inspector
 from pipelines.script_runtime.queries.live import LiveQuery
 from pipelines.scripts.compiler.catalyst import jvm
@@ -80,6 +82,13 @@ class _SandboxContext(ScriptContext):
             pins = place.scratch / "pins", place.pins.versions, place.pins.times
             self.sandbox = Sandbox(place.scratch, place.folder, *pins)
 
+    def _derby_home(self) -> Path:
+        """A folder with a copy of the real database, which only one process can open."""
+        home, real = self._work / "derby", Path("metastore_db")
+        if real.is_dir() and not home.exists():
+            shutil.copytree(real, home / real.name, ignore=shutil.ignore_patterns("*.lck"))
+        return home
+
     def conf(self, asked: Mapping[str, str]) -> SparkConf:
         conf = super().conf(asked)
         isolate_context(conf)
@@ -104,7 +113,8 @@ class PreviewSide(Inspector):
         *,
         is_new: bool,
     ) -> None:
-        self._is_deploy = is_new
+        place.folder.mkdir(parents=True, exist_ok=True)
+        self._is_deploy, self._scratch_files = is_new, ScratchFiles(place.folder)
         self._folder = place.folder / "pipelines" / request.pipeline
         super().__init__(request, settings, jars, deployed, stored, importing, self._folder / "spark")
         self._place = self._context.place = place
@@ -115,7 +125,7 @@ class PreviewSide(Inspector):
         self._start_lines: dict[str, tuple[Frame, ...]] = {}
         self._found: dict[str, Output] = {}
         self._is_replaying = False
-        os.environ[GUARDS_FILES] = "1"
+        os.environ[SIDE_FOLDER] = str(place.folder)
 
     def reach(self) -> Reached:
         """Run the script up to its first wait. Raises as `Inspector.run` does."""
@@ -149,14 +159,15 @@ class PreviewSide(Inspector):
             else:
                 runs[task.member.name] = self._run(task, {**versions, **self._outputs.versions})
         self._found = self._outputs.found(self._session)
-        notices = merged(self._deletions.notices("the preview", self._secrets.masked))
+        notices = merged(self._deletions.notices("the preview", self._secrets.masked, "the pipeline will"))
         return Replayed(
             runs,
             self._found,
             {**versions, **self._outputs.versions},
-            frozenset(self._sandbox().deletions()),
+            frozenset((*self._sandbox().deletions(), *(f"file://{each}" for each in self._scratch_files.deleted()))),
             tuple(dict.fromkeys(map(self._secrets.masked, self._guard.skipped))),
             tuple(map(str, notices)),
+            self._scratch_files.digests(),
         )
 
     def export(self, removed: Mapping[str, Collection[FileId]]) -> dict[str, Output]:
@@ -200,6 +211,9 @@ class PreviewSide(Inspector):
     def _session(self) -> SparkSession:
         return list(self._started.values())[-1][0].sparkSession
 
+    def _new_deletions(self) -> ScratchFiles:
+        return self._scratch_files
+
     def _guard_jvm(self) -> None:
         self._guard.install(self._deletions, is_sandboxed=True)
 
@@ -235,6 +249,7 @@ def _shape(frame: DataFrame, planned: PlannedQuery) -> Shape:
         tuple(f"{each.delay().toString()} on {each.eventTime().name()}" for each in nodes),
         "" if planned.writer.function is None else sink_ref(planned.writer).target or planned.writer.format,
         planned.record.topics,
+        planned.writer.format == "foreach",
     )
 
 

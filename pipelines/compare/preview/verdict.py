@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from pipelines.compare.case import Column, Rule
 from pipelines.compare.cells import Cells
 from pipelines.compare.preview.case import Definition, Output
+from pipelines.compare.preview.left_out import hidden_change, with_seen_fields
 from pipelines.compare.row_files import read_batches, save_batches
 from pipelines.compare.rows import Match, compare_trigger
 from pipelines.compare.verdict import DIFFERENT, NOT_COMPARED, SAME
@@ -57,8 +58,13 @@ class TableResult:
         return replace(self, verdict=NOT_COMPARED, reason=reason)
 
 
-def judge_output(before: Written, after: Written, work: Path, again: Written | None = None) -> TableResult:
-    """`again` is a second run of the deployed revision, if there was one. Temporary files go to `work`."""
+def judge_output(
+    before: Written, after: Written, work: Path, again: Written | None, *, is_changed: bool
+) -> TableResult:
+    """`again` is a second run of the deployed revision, if there was one. Temporary files go to `work`.
+
+    is_changed: the sides have other code.
+    """
     outputs = [each.output for each in (before, after) if each.output is not None]
     writers = frozenset(writer for each in outputs for writer in each.writers)
     result = TableResult(outputs[0].key, outputs[0].name, writers, SAME)
@@ -71,11 +77,15 @@ def judge_output(before: Written, after: Written, work: Path, again: Written | N
         pair = _Pair(before.output, after.output, columns, Path(folder, "after"))
         rows = pair.compared(columns)
         if again is not None and not rows.is_same:
-            columns, doubt = _without_own_differences(before, again, columns, rows, Path(folder, "again"))
+            columns = with_seen_fields(columns, pair.folders[0])
+            columns, doubt = _without_own_differences(
+                before, again, columns, pair.compared(columns), Path(folder, "again")
+            )
             if doubt:
                 return replace(result, rows=rows, verdict=DIFFERENT) if result.changes else result.not_compared(doubt)
             rows = pair.compared(columns)
         result = replace(result, rows=rows, sums=pair.sums(rows.columns))
+        hidden = hidden_change(columns, *pair.folders) if is_changed and rows.is_same else ""
     leaves = [leaf for leaf in Cells(columns).leaves if not leaf.fields]
     causes = {leaf.name: leaf.cause for leaf in leaves if leaf.rule == Rule.VOLATILE}
     result = replace(result, left_out={n: c if c == _ITSELF else f"it comes from {c}" for n, c in causes.items()})
@@ -83,7 +93,9 @@ def judge_output(before: Written, after: Written, work: Path, again: Written | N
         return replace(result, verdict=DIFFERENT)
     if not rows.is_same:
         return result.not_compared(f"the sides differ, but both may be right: {rows.doubt}")
-    return result.not_compared("every column was left out") if rows.same_rows and len(causes) == len(leaves) else result
+    if rows.same_rows and len(causes) == len(leaves):
+        return result.not_compared("every column was left out")
+    return result.not_compared(hidden) if hidden else result
 
 
 class _Pair:
@@ -91,8 +103,8 @@ class _Pair:
 
     def __init__(self, one: Output | None, other: Output | None, columns: Sequence[Column], folder: Path) -> None:
         self._names = [each.name for each in columns]
-        self._folders = folder / "one", folder / "other"
-        for target, own, opposite in zip(self._folders, (one, other), (other, one), strict=True):
+        self.folders = folder / "one", folder / "other"
+        for target, own, opposite in zip(self.folders, (one, other), (other, one), strict=True):
             target.mkdir(parents=True)
             if own is not None:
                 save_batches(target, 0, self._selected(own.rows, own.definition))
@@ -106,10 +118,10 @@ class _Pair:
             yield pa.record_batch(arrays, names=self._names)
 
     def compared(self, columns: Sequence[Column]) -> Match:
-        return compare_trigger(columns, 0, spark=self._folders[0], here=self._folders[1])
+        return compare_trigger(columns, 0, spark=self.folders[0], here=self.folders[1])
 
     def sums(self, names: Collection[str]) -> dict[str, tuple[Sum, Sum]]:
-        found = {name: [_sum(each, name) for each in self._folders] for name in self._names if name in names}
+        found = {name: [_sum(each, name) for each in self.folders] for name in self._names if name in names}
         return {name: (old, new) for name, (old, new) in found.items() if old is not None and new is not None}
 
 
@@ -146,7 +158,9 @@ def _without_own_differences(
     )
     if is_partial and not set(itself.columns).isdisjoint(between.columns):
         return relaxed, f"{', '.join(itself.columns)} differs, but also between two runs of the deployed revision"
-    return relaxed, ""
+    # If the deployed plan explains a column that is still compared, the new plan makes it exact.
+    explained = {leaf.name for leaf in Cells(before.columns).leaves if leaf.rule == Rule.VOLATILE}
+    return [_leaving_out(each, set(itself.columns) - explained, each.name) for each in columns], ""
 
 
 def _leaving_out(column: Column, names: Collection[str], path: str) -> Column:

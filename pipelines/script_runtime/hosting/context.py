@@ -99,6 +99,10 @@ class ScriptContext:
             # The code may name their repository. If it does not, `conf` raises this again.
             self.line_error = error
 
+    def _derby_home(self) -> Path:
+        """Where Hive's embedded metastore has its database."""
+        return Path.cwd()
+
     def launch_jvm(self, options: Mapping[str, str]) -> None:
         """Launch the JVM unless it runs."""
         self._read_submit_args()
@@ -149,7 +153,7 @@ class ScriptContext:
             options[FILES] = ",".join(items(options.get(FILES, "")) + items(options[PY_FILES]))
         options = _with_our_flags(options)
         self.launch_jvm(options)
-        jvm.set_property("derby.system.home", os.getcwd())
+        jvm.set_property("derby.system.home", str(self._derby_home()))
         conf = script_conf(self._settings, self._work, [*resolved, *wanted.jars], options)
         self._on_jvm()
         # The JVM's own default is "pyspark-shell". Executors' pods are named after the application.

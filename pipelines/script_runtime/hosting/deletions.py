@@ -81,11 +81,13 @@ class Deletions:
 
         intercept_file_calls(calling_user_frame, skips, self.note_missing, substitute)
 
-    def notices(self, command: str, mask: Callable[[str], str]) -> list[str]:
+    def notices(
+        self, command: str, mask: Callable[[str], str], when: str = "every start of the pipeline will"
+    ) -> list[str]:
         """What this command has skipped, without the secrets that `mask` removes."""
         notices: list[str] = []
         for verb, subjects in (("delete", sorted(self.skipped)), ("overwrite, drop or change", self.skipped_calls)):
-            heading = f"{command} has not let the script {verb} these, but every start of the pipeline will"
+            heading = f"{command} has not let the script {verb} these, but {when}"
             notices += [Notice(f"{heading}: {each}", heading, each).masked(mask) for each in _listed(subjects)]
         return notices
 
@@ -132,6 +134,14 @@ class Deletions:
             if not os.path.lexists(new):
                 (own.note_own if os.path.isdir(old) else own.note_file)(new)
         return False
+
+    def stand_in(self, given: Any) -> str:
+        """The file or folder that the script gets in place of this argument of a file function; empty if there is none."""
+        return ""
+
+    def redirect(self, path: str, *, keeps_content: bool) -> str:
+        """The `stand_in` for a file that the script is about to write; empty if it gets none."""
+        return ""
 
     def skips_writing(self, path: str, caller: FrameType) -> bool:
         """Whether to keep the script from a file that it opens for writing."""
@@ -184,6 +194,8 @@ class _Guarded(ReplacedFunction):
 
 class _Stat(_Guarded):
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        if arguments and "dir_fd" not in keywords and (copy := self._deletions.stand_in(arguments[0])):
+            arguments = copy, *arguments[1:]
         try:
             return self.__wrapped__(*arguments, **keywords)
         except FileNotFoundError:
@@ -196,7 +208,8 @@ class _CopyStatus(_Guarded):
     """Leaves out the last step of a copy whose content went to a scratch file."""
 
     def __call__(self, src: Any, dst: Any, **keywords: Any) -> Any:
-        return None if absolute(dst) in self._deletions.withheld else self.__wrapped__(src, dst, **keywords)
+        is_elsewhere = absolute(dst) in self._deletions.withheld or self._deletions.stand_in(dst)
+        return None if is_elsewhere else self.__wrapped__(src, dst, **keywords)
 
 
 class _Open(_Guarded):
@@ -207,11 +220,13 @@ class _Open(_Guarded):
         caller = calling_user_frame() if writes else None
         # As for /dev/stdout, such a name can lead to a regular file.
         if caller is None or os.fsdecode(file).startswith(("/dev/std", "/dev/fd/", "/proc/")):
-            return self.__wrapped__(file, mode, *arguments, **keywords)
+            return self.__wrapped__(self._deletions.stand_in(file) or file, mode, *arguments, **keywords)
         exists = os.path.exists(absolute(file))
         fails = "x" in mode if exists else "r" in mode
+        if not fails and (copy := self._deletions.redirect(absolute(file), keeps_content="w" not in mode)):
+            return self.__wrapped__(copy, mode, *arguments, **keywords)
         if fails or not self._deletions.skips_writing(absolute(file), caller):
-            return self.__wrapped__(file, mode, *arguments, **keywords)
+            return self.__wrapped__(self._deletions.stand_in(file) or file, mode, *arguments, **keywords)
         with tempfile.NamedTemporaryFile() as scratch:
             if exists and "+" in mode:
                 shutil.copyfile(file, scratch.name)

@@ -56,7 +56,7 @@ class PythonFiles:
 
     def note_file(self, path: str) -> None:
         """Like `note_own`, for a file."""
-        if not self._is_cache(path) and not is_within(path, *self.temporary):
+        if not self.is_temporary(path):
             self.announce(path)
         self.note_own(path)
 
@@ -77,7 +77,11 @@ class PythonFiles:
 
     def may_change(self, path: str) -> bool:
         """Whether the script may write this existing file, or rename another over it."""
-        return path in self.created or is_within(path, *self.temporary) or self._is_cache(path)
+        return path in self.created or self.is_temporary(path)
+
+    def is_temporary(self, path: str) -> bool:
+        """Whether it is in a folder that `tempfile` has made, or in a library's cache."""
+        return is_within(path, *self.temporary) or self._is_cache(path)
 
     def note_pause(self) -> None:
         """From now on, a write to one of the script's files is someone else's."""

@@ -14,7 +14,7 @@ import structlog
 from pyspark import SparkContext, SparkFiles
 
 from pipelines.script_runtime.hosting import program, stored_files
-from pipelines.script_runtime.hosting.deletions import Deletions
+from pipelines.script_runtime.hosting.scratch_files import ScratchFiles
 from pipelines.scripts.deployment.bundle import FILES, OWN, Bundle
 from pipelines.scripts.deployment.time_zone import local_zone, use_zone
 from statestore.errors import Unavailable
@@ -22,8 +22,8 @@ from statestore.errors import Unavailable
 log = structlog.get_logger()
 # The path of the script's archive on the driver's machine.
 _ARCHIVE = "ROLLFORWARD_SCRIPT_ARCHIVE"
-# Set in a preview, whose workers must not delete, move or change files either.
-GUARDS_FILES = "ROLLFORWARD_GUARDS_FILES"
+# In a preview, the folder of the side. Its workers must not change real files either.
+SIDE_FOLDER = "ROLLFORWARD_SIDE_FOLDER"
 
 
 def ship(context: SparkContext, archives: Sequence[Path], variables: Mapping[str, str] | None) -> None:
@@ -68,8 +68,8 @@ def enter() -> None:
         program.unpack_files(bundle, folder)
         _add_spark_files(bundle)
         program.use_stored(bundle, folder, [archive.parent])
-        if GUARDS_FILES in os.environ:
-            Deletions().guard_python()
+        if SIDE_FOLDER in os.environ:
+            ScratchFiles(Path(os.environ[SIDE_FOLDER])).guard_python()
     except Exception as error:
         raise Unavailable("a Spark worker cannot unpack the script", error=repr(error)) from None
 

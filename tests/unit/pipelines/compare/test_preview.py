@@ -14,7 +14,7 @@ from pipelines.compare.preview.case import TOP, Definition, Member, Output, Quer
 from pipelines.compare.preview.report import Side, Trial, judge
 from pipelines.compare.row_files import save_batches
 from pipelines.host.error_record import ErrorRecord, Frame
-from pipelines.tables.delta.commit import FileId
+from pipelines.tables.net_changes import FileId
 from statestore.snapshots.points import RestorePoint
 
 QUERY, TABLE = "shop.orders", "s3://lake/orders"
@@ -172,3 +172,62 @@ def test_what_only_one_side_deletes_is_a_difference(sides):
 def test_a_table_that_the_script_only_declares_is_not_listed(sides):
     report = sides.report(*(sides.side([], writer=TOP) for _ in "ab"))
     assert ([], "not compared") == (report["tables"], report["verdict"])
+
+
+TEXT = Definition((("id", "string"), ("value", "string")))
+UUIDS = [str(uuid.UUID(int=number)) for number in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("values", "verdict"),
+    [
+        ([f'{{"cents": 90, "at": "2027-01-0{day}"}}' for day in (1, 2, 3)], "same"),
+        ([f'{{"cents": {cents}, "at": {at}}}' for cents, at in ((90, 1), (111, 2), (90, 3))], "different"),
+        (["90 at 1", "111 at 2", "90 at 3"], "not compared"),
+        (UUIDS, "same"),
+        ([UUIDS[0], None, UUIDS[2]], "not compared"),
+    ],
+)
+def test_a_column_that_differs_in_each_run_hides_no_change(sides, values, verdict):
+    assert verdict == sides.report(*(sides.side([("a", each)], definition=TEXT) for each in values))["verdict"]
+
+
+def test_a_column_that_only_the_new_plan_makes_exact_stays_compared(sides):
+    before, again = (sides.side([("a", at)], columns=CLOCK) for at in (1, 2))
+    constant = sides.side([("a", 0)], columns=(Column("id"), Column("cents")))
+    assert "different" == sides.report(before, constant, again)["verdict"]
+
+
+def with_output(side, key, other):
+    return replace(side, outputs={**side.outputs, key: replace(other.outputs[TABLE], key=key, name=key)})
+
+
+def test_the_input_of_a_called_function_counts_if_its_writes_hide_a_change(sides):
+    def report(given, written):
+        before = with_output(sides.side(ROWS), f"input of {QUERY}", sides.side(ROWS))
+        after = with_output(sides.side(written), f"input of {QUERY}", sides.side(given))
+        found = sides.report(before, after, called=frozenset({QUERY}))
+        return found["verdict"], len(found["tables"])
+
+    assert [("same", 1), ("different", 1)] == [report(ROWS, ROWS), report(ROWS[:1], ROWS[:1])]
+    assert ("not compared", 2) == report(ROWS[:1], ROWS)
+
+
+def test_a_folder_with_a_new_name_in_each_run_is_no_difference(sides):
+    runs = (with_output(sides.side(ROWS), f"s3://lake/{at}", sides.side(ROWS)) for at in "123")
+    assert "not compared" == sides.report(*runs)["verdict"]
+
+
+def test_a_failure_on_a_table_that_was_altered_since_proves_nothing(sides):
+    before = sides.side(ROWS)
+    before.outputs[TABLE] = replace(before.outputs[TABLE], is_outdated=True)
+    for after in (sides.side(ROWS), sides.side([], failure=CRASH)):
+        report = sides.report(before, after)
+        assert "not compared" == report["verdict"] and "has changed since the restore point" in text(report)
+
+
+def test_other_files_from_python_are_not_the_same(sides):
+    before, after = (replace(sides.side(ROWS), files={"/out/a.csv": digest}) for digest in "ab")
+    assert ["not compared", "same"] == [
+        sides.report(before, after, is_changed=each)["verdict"] for each in (True, False)
+    ]
