@@ -29,4 +29,4 @@ def rows_text(
         return ""
     loses, gets = sum(filter(None, lost)), sum(int(each.get()) for each in counts)
     # A MERGE or an OPTIMIZE also writes the unchanged rows of a file again.
-    return f" (files with {loses:,} go, and earlier files with {gets:,} come back)" if paths else f" ({loses:,} so far)"
+    return f" (it loses {loses:,}, and gets back {gets:,} earlier ones)" if paths else f" ({loses:,} so far)"

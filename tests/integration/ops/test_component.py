@@ -190,13 +190,15 @@ def test_a_sensor_evaluates_the_checks_without_runs(service, project, nobody, mo
         own.cursors.clear()
         return {event.check_name: event.passed for event in own.tick("evaluate_checks").asset_events}
 
-    assert dict.fromkeys(CHECKS, True) == next_round()
+    # The pipeline is stopped, and has unread input.
+    usual = dict.fromkeys(CHECKS, True) | {"fresh": False}
+    assert usual == next_round()
     assert 3 == shown_check(own.instance, dg.AssetKey(["live", "daily"]), "lag").metadata["figure"].value
     assert ({}, []) == (next_round(), own.instance.get_runs())
     own.load(nobody)
     assert [dict.fromkeys(CHECKS, False), {}] == [next_round(), next_round()]
     own.load(service.url)
-    assert dict.fromkeys(CHECKS, True) == next_round()
+    assert usual == next_round()
 
 
 def test_it_prunes_its_own_routine_history_and_nothing_else(service, project, monkeypatch):

@@ -202,9 +202,10 @@ def test_a_pipeline_that_cannot_start_fails_the_run_after_the_others_started(wor
 
 
 @pytest.mark.parametrize("name", ["sales", "007", "null"])
-def test_each_link_of_a_job_asset_holds_a_complete_configuration(world, name):
+def test_each_link_of_a_job_asset_holds_a_complete_configuration(world, name, tmp_path):
     world.deploy(name)
-    definitions = build_definitions(settings_now())
+    (tmp_path / "pipelines.toml").write_text(f"[{name}]")
+    definitions = build_definitions(settings_now(project_dir=tmp_path))
     [spec] = [spec for spec in definitions.resolve_all_asset_specs() if spec.key == dg.AssetKey([name, "job"])]
     jobs = {}
     links = " ".join(entry.value for entry in spec.metadata.values() if isinstance(entry, dg.MarkdownMetadataValue))

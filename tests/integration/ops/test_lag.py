@@ -199,7 +199,8 @@ def test_a_table_of_another_pipeline_gives_its_reader_a_lag_checks_and_a_parent(
 
     monkeypatch.setattr("ops.cli.status.settings_of_here", lambda: stopped.settings)
     shown = " ".join(CliRunner().invoke(app, ["status", name], env={"COLUMNS": "400"}).output.split())
-    assert "(320 records)" in shown and f"{name}.apart is unknown: no deployed query" in shown and "ingest" not in shown
+    assert "(about 320 records)" in shown and f"{name}.apart is unknown: no deployed query" in shown
+    assert "Input may wait at ingest.bronze, which is stopped." in shown
     listed = json.loads(CliRunner().invoke(app, ["status", "ingest", "--json"]).stdout)["pipelines"]
     assert ["ingest"] == [each["pipeline"] for each in listed]
     misspelled = CliRunner().invoke(app, ["status", "injest"])

@@ -77,7 +77,7 @@ def test_a_key_in_a_task_that_never_committed_is_a_difference(ran):
 
 def test_a_pipeline_that_never_ran_does_not_pass(ran):
     assert 1 == ran.told["before"].exit_code
-    assert "Nothing was verified: no task has committed a batch yet." in ran.told["before"].stdout
+    assert "Nothing was verified: no store of the engine has a committed batch." in ran.told["before"].stdout
 
 
 def test_without_any_local_store_nothing_passes(ran):

@@ -439,6 +439,7 @@ def test_the_databases_of_an_earlier_release_become_members_of_one_service(machi
         refresh(each)
         with closing(Registry(each.metastore)) as registry, registry.engine.begin() as connection:
             connection.execute(text("DROP TABLE trust"))
+            connection.execute(text("DROP TABLE undo_progress"))
             for column in ("refused_listen", "exposed_secrets"):
                 connection.execute(text(f"ALTER TABLE agents DROP COLUMN {column}"))
             connection.execute(text("UPDATE alembic_version SET version_num = '0021'"))

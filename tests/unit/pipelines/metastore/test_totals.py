@@ -111,6 +111,7 @@ def test_a_query_s_late_records_add_up_through_the_migration_and_pruning_but_not
         connection.execute(text("DROP TABLE warnings"))
         connection.execute(text("DROP TABLE table_summaries"))
         connection.execute(text("DROP TABLE trust"))
+        connection.execute(text("DROP TABLE undo_progress"))
         connection.execute(text("ALTER TABLE batches DROP COLUMN complete_ms"))
         connection.execute(text("ALTER TABLE assignments DROP COLUMN memory_bytes"))
         connection.execute(text("UPDATE alembic_version SET version_num = '0010'"))
