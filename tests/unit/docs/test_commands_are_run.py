@@ -37,6 +37,7 @@ EXCEPTIONS = {
         (f"deploy {flag}" for flag in ("--preview", "--downstream", "--call", "--since")),
         "each preview takes two JVMs or more; tests/nightly/journeys/test_preview.py and ops/test_preview.py",
     ),
+    "rewind --allow-lost-edits": "its story takes five minutes; tests/nightly/journeys/test_shared_lake.py",
     "deploy --on-error": "it needs a failing script; tests/nightly/pipelines/scripts/test_deployed_errors.py",
 }
 

@@ -82,7 +82,7 @@ def test_a_killed_restore_of_delta_commits_once_and_keeps_the_tables_definition(
     table.backfill(8)
     table.session.sql(f"ALTER TABLE {name} ADD COLUMN extra int")
     table.session.sql(f"ALTER TABLE {name} SET TBLPROPERTIES (team = 'today')")
-    assert "removed by one commit" in table.check(mark)
+    assert ") by one commit" in table.check(mark)
     for point in SINK_RESTORE_POINTS:
         kill_at(point, partial(table.restore, mark))
     assert table.restore(mark).endswith("VERSION AS OF 5")

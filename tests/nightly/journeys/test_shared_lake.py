@@ -1,15 +1,15 @@
 """A job that was deployed with no flag gets a bug. It shares a quarantine table with another query and with a program.
 
-It follows the guide "Repair a lakehouse". The script is in the folder `lakehouse`.
+It follows the guide "Repair a lakehouse". The script is in `tests/journeys/lakehouse`.
 """
 
 import re
 import shutil
-from pathlib import Path
 
 import pyarrow.parquet as pq
 from deltalake import DeltaTable
 
+from tests import ROOT
 from tests.journeys.tables import append, rows
 from tests.journeys.user import edit
 from tests.support.sinks import DELTA
@@ -28,7 +28,7 @@ def everything():
 
 
 def test_a_bug_is_undone_beside_other_writers_without_foresight(slow_polling, user, broker):
-    shutil.copytree(Path(__file__).with_name("lakehouse"), ".", dirs_exist_ok=True)
+    shutil.copytree(ROOT / "tests" / "journeys" / "lakehouse", ".", dirs_exist_ok=True)
     add("raw_orders", a=1, b=-2)
     add("raw_refunds", r=3)
     add("quarantine", x=0)
