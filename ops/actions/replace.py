@@ -23,7 +23,6 @@ from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.registry import RUNNING, PipelineDefinition, Registry
 from pipelines.metastore.replacement import require_compatible, sql_changes
 from pipelines.metastore.revisions import with_revert_step
-from pipelines.metastore.source_schemas import completed
 from pipelines.metastore.spark_exposure import require_unexposed
 from pipelines.metastore.stored_failure import own_error, stored_failure
 from pipelines.metastore.trust import is_own
@@ -45,6 +44,9 @@ def sql_file_changes(settings: Settings, registry: Registry, pipeline: str, sql:
 
     Raises `InvalidInput` if the pipeline is a script.
     """
+    # Only a command with SQL should wait for its parser to load.
+    from pipelines.metastore.source_schemas import completed
+
     body = current_body(settings, registry, pipeline)
     if "script" in body:
         raise InvalidInput("SQL cannot replace a PySpark script", pipeline=pipeline, hint="deploy under another name")

@@ -26,7 +26,7 @@ def register(app: typer.Typer) -> None:
         "[bold]rollforward deploy -p orders -m shop.main --env PYTHONPATH=src[/]\n\n"
         "[bold]rollforward deploy pipelines/examples/flights.sql --pipeline flights[/]\n\n"
         "[bold]rollforward deploy shop.sql -p shop --backfill-cron '0 2 * * *' --backfill-lookback 3d[/]\n\n"
-        f"Deploying a script runs its code, up to its first wait for a query. {launch_line.HELP}\n\n"
+        f"Deploying a script runs its code, until it waits for a query. {launch_line.HELP}\n\n"
         "Deploying the same code again is safe, and changes only the backfill schedule if you give one. "
         "Different code needs --replace, or a new pipeline name.",
     )(deploy)
@@ -89,22 +89,8 @@ def deploy(
     wait_timeout: deploy_wait.Timeout = deploy_wait.TIMEOUT_S,
 ) -> None:
     """Check a PySpark script or a SQL file, create its topics, and register it as a pipeline."""
-    from ops.actions.backfill import plans_of
-    from ops.actions.earliest import check_start
-    from ops.actions.git_commit import commit_of
-    from ops.actions.replace import require_replaceable, sql_file_changes
-    from ops.undo.outlook import sql_outlooks
     from pipelines.backfill.scripts.declarations import with_declarations
-    from pipelines.config.textfiles import read_text
-    from pipelines.metastore.deploy import deployed_stages
-    from pipelines.metastore.embedded import deploy as deploy_pipeline
-    from pipelines.metastore.source_schemas import pipeline_warnings
-    from pipelines.metastore.timing_warnings import deploy_warnings
-    from pipelines.plan.replacement import QueryChange
-    from pipelines.plan.sink import sink_plan
-    from pipelines.plan.sql_plan import result_query, sql_plan_of
     from pipelines.scripts.deployment.declared_tables import with_tables
-    from pipelines.sql.planner.pipeline import notices_of
 
     if start_fresh and not (replace or dry_run):
         raise typer.BadParameter("--start-fresh needs --replace")
@@ -156,6 +142,22 @@ def deploy(
         raise typer.BadParameter("--on-error needs a .py file; give a SQL query ON_ERROR in its WITH clause instead")
     if idempotent or backfill_into or writes or reads:
         raise typer.BadParameter("--writes, --reads, --idempotent and --backfill-into need a .py file")
+    # A script starts sooner without these.
+    from ops.actions.backfill import plans_of
+    from ops.actions.earliest import check_start
+    from ops.actions.git_commit import commit_of
+    from ops.actions.replace import require_replaceable, sql_file_changes
+    from ops.undo.outlook import sql_outlooks
+    from pipelines.config.textfiles import read_text
+    from pipelines.metastore.deploy import deployed_stages
+    from pipelines.metastore.embedded import deploy as deploy_pipeline
+    from pipelines.metastore.source_schemas import pipeline_warnings
+    from pipelines.metastore.timing_warnings import deploy_warnings
+    from pipelines.plan.replacement import QueryChange
+    from pipelines.plan.sink import sink_plan
+    from pipelines.plan.sql_plan import result_query, sql_plan_of
+    from pipelines.sql.planner.pipeline import notices_of
+
     sql = read_text(Path(file))
     settings = settings_of_here()
     with registry_of(settings) as registry:

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from pipelines.plan.replacement import QueryChange
     from pipelines.scripts.deployment.definition import Inspection, QueryRecord, Request
 
+# These take seconds to load, and so are loaded while the script is checked.
+_NEEDED_AFTERWARDS = ("ops.actions.backfill", "ops.actions.earliest", "ops.undo.outlook")
+
 
 class Guarantee(StrEnum):
     """The delivery guarantees that `deploy --require` accepts."""
@@ -170,17 +173,16 @@ def deploy(
     verbose: bool = False,
 ) -> None:
     """Deploy the script and report how each of its queries will run."""
-    from ops.actions.backfill import plans_of
-    from ops.actions.earliest import check_start
     from ops.actions.replace import require_replaceable
     from ops.scripts.deploy import deploy_script, dry_run_script
-    from ops.undo.outlook import script_outlooks
     from pipelines.scripts.deployment import shared_variables
 
     settings, pipeline = settings_of_here(), request.pipeline
     with registry_of(settings) as registry:
         if dry_run:
-            found, changes = dry_run_script(request, settings, registry)
+            found, changes = dry_run_script(request, settings, registry, needs=_NEEDED_AFTERWARDS)
+            from ops.undo.outlook import script_outlooks
+
             undo = script_outlooks(settings, registry, pipeline, found, registry.find(pipeline))
             _show_dry_run(settings, pipeline, found, changes, undo, json=json)
             require_replaceable(settings, registry, pipeline, changes, request.allow_differences)
@@ -188,8 +190,17 @@ def deploy(
         before = registry.find(pipeline)
         with only_warnings():
             done = deploy_script(
-                request, settings, registry, lambda step, detail: note(f"{step}: {detail}"), backfill=backfill
+                request,
+                settings,
+                registry,
+                lambda step, detail: note(f"{step}: {detail}"),
+                backfill=backfill,
+                needs=_NEEDED_AFTERWARDS,
             )
+        from ops.actions.backfill import plans_of
+        from ops.actions.earliest import check_start
+        from ops.undo.outlook import script_outlooks
+
         if before is None:
             check_start(done.row, settings, registry)
         switch.begin(settings, registry, before, done.row, replaces=request.replaces)

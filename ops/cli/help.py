@@ -8,12 +8,15 @@ import typer
 
 # A command that is missing here is listed above all of them. A test finds that.
 PANELS = {
-    "First day": ("up", "deploy", "start", "status", "query", "down"),
-    "Write and deploy": ("demo", "init", "test", "compare", "apply", "sql", "produce"),
-    "Run and watch": ("stop", "run", "logs", "top", "dead-letters", "incidents"),
-    "Diagnose and repair": ("doctor", "runbook", "verify", "drift", "recover", "snapshot", "snapshots", "dismiss"),
-    "Reprocess": ("backfill", "schedule", "rewind", "reset", "archive", "bootstrap"),
-    "Change a pipeline": ("diff", "revert", "rescale", "clone", "export-state", "drop"),
+    "Move in, operate and undo": (
+        *("up", "compare", "deploy", "start", "stop", "status"),
+        *("logs", "dead-letters", "diff", "rewind", "revert", "doctor"),
+    ),
+    "Write and deploy": ("demo", "init", "test", "apply", "sql", "produce"),
+    "Run and watch": ("run", "query", "top", "incidents", "down"),
+    "Diagnose and repair": ("runbook", "verify", "drift", "recover", "snapshot", "snapshots", "dismiss"),
+    "Reprocess": ("backfill", "schedule", "reset", "archive", "bootstrap"),
+    "Change a pipeline": ("rescale", "clone", "export-state", "drop"),
     "Run the service": ("serve", "agent", "servers", "metastore", "join", "acls"),
 }
 

@@ -26,7 +26,7 @@ _FOLLOW_S, _FOLLOW_AGENT_S = 0.2, 1.0
 def register(app: typer.Typer) -> None:
     """Add the `start`, `stop`, `run` and `logs` commands to the CLI."""
     app.command(
-        epilog="[bold]rollforward start flights[/]\n\nThe driver keeps running after this command exits. Dagster restarts it "
+        epilog="[bold]rollforward start flights[/]\n\nThe driver keeps running after this command exits. The local stack, an agent or Dagster restarts it "
         "after a failure, until you run [bold]rollforward stop[/]."
     )(start)
     app.command(epilog="[bold]rollforward stop flights --timeout 120[/]")(stop)

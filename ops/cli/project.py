@@ -25,7 +25,7 @@ def register(app: typer.Typer) -> None:
     """Add the `init` and `apply` commands to the CLI."""
     app.command(epilog="[bold]rollforward init jobs[/]")(init)
     app.command(
-        epilog="[bold]rollforward apply jobs --replace[/]\n\nApplying runs the code of each script up to its first wait. "
+        epilog="[bold]rollforward apply jobs --replace[/]\n\nApplying runs the code of each script until it waits for its queries. "
         "Pipelines that the file does not list are left alone."
     )(apply)
 

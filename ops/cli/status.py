@@ -67,7 +67,7 @@ def status(
 
 
 def _read(settings: Settings, registry: Registry, only: str | None) -> list[PipelineDetails]:
-    from ops.drivers import control
+    from ops.drivers.driver_status import statuses, with_queries
     from ops.drivers.recovery_status import recovery_json
     from ops.observability.details import PipelineDetails
     from ops.observability.verdict import verdicts
@@ -75,9 +75,11 @@ def _read(settings: Settings, registry: Registry, only: str | None) -> list[Pipe
     from ops.rescaling.pending import pending_change
 
     rows = registry.pipelines() if only is None else [registry.pipeline(only)]
-    statuses = [control.status(registry, row.name) for row in rows]
+    observed = statuses(registry, {row.name: row.deployed_at for row in rows})
+    rows = [row for row in rows if row.name in observed]
+    all_seen = [with_queries(observed[row.name][0], row) for row in rows]
     found = verdicts(settings, registry, None if only is None else [only])
-    letters = reasons_by_pipeline(settings, statuses)
+    letters = reasons_by_pipeline(settings, all_seen)
     return [
         PipelineDetails(
             verdict=found[row.name],
@@ -89,7 +91,7 @@ def _read(settings: Settings, registry: Registry, only: str | None) -> list[Pipe
             revisions=row.revisions,
             suggested_one_task=suggest_one_task(settings, registry, row),
         )
-        for row, seen in zip(rows, statuses, strict=True)
+        for row, seen in zip(rows, all_seen, strict=True)
         # A pipeline may have been dropped in between.
         if row.name in found
     ]

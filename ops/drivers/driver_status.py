@@ -10,7 +10,16 @@ from typing import Any
 from ops.mailbox.client import agent_of
 from pipelines.host.processes import runs
 from pipelines.metastore.progress import HEARTBEAT_STALE_S, QueryProgress, Trouble, hang_of, progress_of, report_of
-from pipelines.metastore.registry import DEAD, FINISHED, RUNNING, STOPPED, BatchRow, DriverRow, Registry
+from pipelines.metastore.registry import (
+    DEAD,
+    FINISHED,
+    RUNNING,
+    STOPPED,
+    BatchRow,
+    DriverRow,
+    PipelineDefinition,
+    Registry,
+)
 from pipelines.scripts.deployment.declared_tables import Targets, writes_advice
 from pipelines.scripts.deployment.differences import difference_warning
 
@@ -92,7 +101,11 @@ def status(registry: Registry, name: str) -> PipelineStatus:
     """Desired and observed state of one pipeline."""
     row = registry.pipeline(name)
     driver = relevant_driver(registry.driver(name), row.deployed_at)
-    found = _status(name, row.desired, driver, registry.newest_batches(name), registry.records(name))
+    return with_queries(_status(name, row.desired, driver, registry.newest_batches(name), registry.records(name)), row)
+
+
+def with_queries(found: PipelineStatus, row: PipelineDefinition) -> PipelineStatus:
+    """The status with its `queries`."""
     return replace(found, queries=() if row.script is None else query_statuses(row.script["queries"]))
 
 

@@ -5,8 +5,9 @@ import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from itertools import chain
-from typing import IO, NamedTuple, cast
+from typing import IO, TYPE_CHECKING, NamedTuple, cast
 
 import structlog
 
@@ -18,7 +19,6 @@ from ops.machine.environment import Progress, driver_environment, with_spark
 from ops.machine.jvm_output import filtered_child
 from ops.machine.warm_up import with_delta_archive
 from ops.scripts.download import with_downloads
-from ops.scripts.spark_state import Imported, import_state
 from pipelines.admin.replay_input.ends import require_replays_unmerged
 from pipelines.config.names import require_name
 from pipelines.config.settings import Settings
@@ -38,8 +38,6 @@ from pipelines.metastore.statement import Job, deploy_job
 from pipelines.plan.query_lookup import find_query, script_names
 from pipelines.plan.replacement import QueryChange
 from pipelines.plan.stage import Stage
-from pipelines.script_runtime.queries.old_rows import has_undelivered, require_recomputable
-from pipelines.script_runtime.queries.unfinished import codes_in_use
 from pipelines.scripts.deployment import shared_variables, stored_code, variables
 from pipelines.scripts.deployment.bundle import Bundle
 from pipelines.scripts.deployment.check_journal import require_no_leftovers
@@ -50,8 +48,13 @@ from pipelines.spark.conf_folder import ignored_defaults
 from statestore.errors import InvalidInput, RollforwardError, Unavailable
 from statestore.kafka.admin import Admin
 
+if TYPE_CHECKING:
+    from ops.scripts.spark_state import Imported
+
 log = structlog.get_logger()
 _SUBMIT_ARGS = "PYSPARK_SUBMIT_ARGS"
+_NEEDED_AFTERWARDS = ("pipelines.metastore.service",)
+_NEEDED_TO_REPLACE = ("pipelines.script_runtime.queries.old_rows",)
 _WORKER = "ops.scripts.inspect:InspectWorker"
 # Takes the process that has inspected a script, and the stack that ends it.
 Keep = Callable[[Child, ExitStack], None]
@@ -83,10 +86,12 @@ def deploy_script(
     on_progress: Progress = lambda _step, _detail: None,
     *,
     backfill: BackfillSchedule | None = None,
+    needs: Sequence[str] = (),
 ) -> Deployment:
     """Run the script up to its first wait and register it. Its output goes to stderr. Raises `RollforwardError`.
 
-    Without a `backfill` schedule, a deployed script keeps the one that it has.
+    Without a `backfill` schedule, a deployed script keeps the one that it has. `needs` are the modules that the caller
+    needs afterwards, which are loaded while the script runs.
     """
     pipeline = require_name(request.pipeline, "pipeline")
     Admin(settings.kafka_config()).check()
@@ -100,7 +105,7 @@ def deploy_script(
     settings.home.mkdir(parents=True, exist_ok=True)
     # Not in the temporary folder, which may be in memory.
     with tempfile.TemporaryFile(dir=settings.home) as spool:
-        found = _inspect(request, with_spark(settings, on_progress), registry, spool)
+        found = _inspect(request, with_spark(settings, on_progress), registry, spool, needs=needs)
         try:
             done = register_script(request, found, before, settings, registry, backfill)
         except RollforwardError as error:
@@ -110,6 +115,9 @@ def deploy_script(
             raise type(error)(error.message, **error.fields, hint=hint) from None
         if not found.imports and done.script.start_from != STATE:
             return done
+        # Imported late, because it loads the whole engine.
+        from ops.scripts.spark_state import import_state
+
         imported = tuple(import_state(settings, registry, done.row, found, spool, on_progress))
     return replace(done, row=registry.pipeline(pipeline), changed=done.changed or bool(imported), imported=imported)
 
@@ -130,6 +138,10 @@ def register_script(
     if before is not None and request.keeps_revert:
         require_not_reverted(pipeline, before.revisions, found.script.code)
     if before is not None and request.replaces:
+        # These load the driver, which takes seconds.
+        from pipelines.script_runtime.queries.old_rows import has_undelivered
+        from pipelines.script_runtime.queries.unfinished import codes_in_use
+
         body = current_body(settings, registry, pipeline)
         fresh = fresh_queries(body, found.script.to_json())
         changes = tuple(job_changes(pipeline, body, found.stages, fresh))
@@ -169,6 +181,8 @@ def _require_recomputable(request: Request, settings: Settings, registry: Regist
     """Reject a replacement that could not compute the undelivered rows again, unless those are to be kept."""
     row = registry.find(request.pipeline)
     if row is not None and row.script is not None and not request.keeps_undelivered:
+        from pipelines.script_runtime.queries.old_rows import require_recomputable
+
         body = without_state(current_body(settings, registry, row.name), fresh)
         require_recomputable(row, body, settings, is_running=_is_healthy(registry, row.name))
 
@@ -208,12 +222,14 @@ def script_changes(request: Request, settings: Settings, registry: Registry) -> 
 
 
 def dry_run_script(
-    request: Request, settings: Settings, registry: Registry, keep: Keep | None = None
+    request: Request, settings: Settings, registry: Registry, keep: Keep | None = None, *, needs: Sequence[str] = ()
 ) -> tuple[Inspection, list[QueryChange]]:
     """What a deploy with `--replace` would store, and its `script_changes`."""
     if current_body(settings, registry, require_name(request.pipeline, "pipeline"))["sql"]:
         require_same_code(request.pipeline, None, {})
-    found = _inspect(replace(request, replaces=True, is_dry_run=True), with_spark(settings), registry, keep=keep)
+    found = _inspect(
+        replace(request, replaces=True, is_dry_run=True), with_spark(settings), registry, keep=keep, needs=needs
+    )
     changes = checked_changes(request, found, settings, registry)
     notices = (*found.notices, *function_warnings(registry, request.pipeline, found.script))
     return replace(found, notices=notices), changes
@@ -262,7 +278,7 @@ def _result(child: Child, request: Request) -> Inspection:
     except ChildEnded as ended:
         if ended.was_terminated:
             raise Unavailable("the check of the script was interrupted", hint="repeat the command") from None
-        message = "the script ended its process before its first wait"
+        message = "the script ended its process before it waits for its queries"
         raise InvalidInput(message, file=request.script, exit_code=ended.exit_code) from None
 
 
@@ -304,7 +320,13 @@ def prepare_inspection(request: Request, settings: Settings, registry: Registry)
 
 
 def _inspect(
-    request: Request, settings: Settings, registry: Registry, spool: IO[bytes] | None = None, keep: Keep | None = None
+    request: Request,
+    settings: Settings,
+    registry: Registry,
+    spool: IO[bytes] | None = None,
+    keep: Keep | None = None,
+    *,
+    needs: Sequence[str],
 ) -> Inspection:
     request, deployed, stored, waiting, saved, own = prepare_inspection(request, settings, registry)
     descriptor = None if spool is None else spool.fileno()
@@ -320,6 +342,9 @@ def _inspect(
                 descriptors=() if descriptor is None else (descriptor,),
             )
         )
+        # The child uses only one core until it has loaded its own modules.
+        for module in (*needs, *_NEEDED_AFTERWARDS, *(_NEEDED_TO_REPLACE if request.replaces else ())):
+            import_module(module)
         found = _result(child, request)
         if keep is not None:
             keep(child, stack.pop_all())

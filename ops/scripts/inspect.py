@@ -51,7 +51,7 @@ class InspectWorker(Worker):
         settings = load_settings()
         service_environment.keep_in_driver(settings, own)
         # The check of an import reads all state.
-        if request.is_dry_run and not request.start_from:
+        if not (request.start_from or waiting):
             jvm.use_quick_compiler()
         file = None if spool is None else os.fdopen(spool, "wb")
         importing = Importing(waiting, file, lambda query, detail: note(f"{query}: {detail}"))

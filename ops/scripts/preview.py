@@ -107,7 +107,7 @@ def _on_agent(
 ) -> dict[str, Any]:
     """As for a deploy, the script first runs here, which shows the files and the variables that it needs."""
     script = prepare_inspection(request, settings, registry)
-    on_progress(row.name, "running the script up to its first wait")
+    on_progress(row.name, "running the script until it waits for its queries")
     with scratch_space(settings, Pins(), on_progress) as space, space.side("after", script, is_new=True) as child:
         try:
             reached: Reached = space.result(child)

@@ -30,7 +30,7 @@ from pipelines.scripts.deployment.shared_variables import deployed_variables
 from pipelines.spark.root_cause import record_of
 from statestore.errors import InvalidConfig, InvalidInput, RollforwardError
 
-_LATER = "the script starts it only after its first wait"
+_LATER = "the script starts it only after it has waited for a query"
 
 
 class _Deployed(NamedTuple):
@@ -59,7 +59,7 @@ class PreviewRun:
             for member in members:
                 if member.name not in trial.starts and member.name not in trial.left_out:
                     reason = self._why_not_after_upstream(member, members)
-                    trial.left_out[member.name] = reason or "the script fails before its first wait"
+                    trial.left_out[member.name] = reason or "the script fails before it waits for its queries"
         report = judge(trial, self._space.folder)
         if all(each.rows.is_same and (each.verdict != DIFFERENT or each.changes) for each in report.tables):
             return report
@@ -74,7 +74,7 @@ class PreviewRun:
     def _run_pipeline(self, pipeline: str, members: Sequence[Member]) -> None:
         trial, space, deployed = self._trial, self._space, self._deployed(pipeline)
         is_new = pipeline == trial.pipeline
-        space.on_progress(pipeline, "running both sides up to their first wait")
+        space.on_progress(pipeline, "running both scripts until they wait for their queries")
         script, hidden = (prepare_inspection(self._request, self._settings, self._registry), ()) if is_new else deployed
         with space.side("before", *deployed) as before, space.side("after", script, hidden, is_new=is_new) as after:
             old = self._reached(before, deployed)
@@ -190,7 +190,7 @@ def _why_not(member: Member, old: Reached, new: Reached, request: Request, *, is
         return _LATER
     if query not in new.shapes:
         # It may have got another name.
-        return "this code does not start it before its first wait" * bool(
+        return "this code does not start it before it waits for its queries" * bool(
             new.later_start or new.shapes.keys() - old.shapes
         )
     if query in request.start_fresh:

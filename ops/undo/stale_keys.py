@@ -93,7 +93,7 @@ class KeyComparison:
             except RollforwardError as error:
                 return _UNKNOWN.format(revision.number, f"its code cannot be run: {error.message}")
         if undone is None or replaying is None:
-            return _UNKNOWN.format(revision.number, "the query is not started before the script's first wait")
+            return _UNKNOWN.format(revision.number, "the query is not started before the script waits for its queries")
         if differences := replaying.differences(undone):
             return _OTHER.format(revision.number, " and ".join(differences))
         if not replaying.is_comparable(undone):

@@ -25,7 +25,7 @@ def require_started(registry: Registry, row: PipelineDefinition, only: Collectio
         is_deployed = row.revision == registry.pipeline(row.name).revision
         revert = "" if is_deployed else f"run `rollforward revert {row.name} --to {revision.reverts_to}`, "
         raise InvalidInput(
-            "a query that starts after the script's first wait cannot be rewound until the new revision has started it",
+            "a query that the script starts after waiting for another cannot be rewound until the new revision has started it",
             query=", ".join(missing),
             hint=f"{revert}let the pipeline run up to that query, and then rewind",
         )

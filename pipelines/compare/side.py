@@ -197,7 +197,7 @@ class Side(Inspector):
             raise self._rejected
         later = self._later_start()
         if self._has_failed:
-            later = "it has failed before its first wait, perhaps because its output is not written"
+            later = "it has failed before waiting for its queries, perhaps because its output is not written"
         return Outcome(tuple(cases), self._settings.bootstrap_servers, later, tuple(self._option_notices))
 
 

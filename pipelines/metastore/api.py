@@ -45,7 +45,8 @@ from pipelines.metastore.log import VALUE_BYTES_MAX
 from pipelines.metastore.pipeline_body import PipelineBody
 from pipelines.metastore.schedules import BackfillSchedule, parse_schedule, schedule_of
 from pipelines.metastore.service import KeyReused, Metastore
-from pipelines.metastore.statement import DEPLOY, Statement, read_statement, schedule_backfill
+from pipelines.metastore.statement import DEPLOY, Statement, schedule_backfill
+from pipelines.metastore.statement_text import read_statement
 from pipelines.metastore.validate import (
     DESIRED,
     Definitions,

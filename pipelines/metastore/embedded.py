@@ -17,7 +17,6 @@ from pipelines.metastore.revisions import GitCommit
 from pipelines.metastore.schedules import BackfillSchedule, schedule_of
 from pipelines.metastore.statement import DEPLOY, Statement, deploy_script, start_pipeline, stop_pipeline
 from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
-from pipelines.sql.planner.inference import names_schema_format
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:
@@ -44,10 +43,19 @@ def metastore(settings: Settings) -> Iterator[Metastore]:
 def execute(statement: Statement, settings: Settings, key: str | None = None) -> Outcome:
     """Open the metastore in this process, run one statement, and close it."""
     # Reject an invalid statement even without Kafka, unless its columns may have to be inferred first.
-    if statement.kind != DEPLOY or not names_schema_format(statement.text):
+    if not _may_infer_columns(statement):
         check(statement, settings.tasks)
     with metastore(settings) as opened:
         return opened.execute(statement, key)
+
+
+def _may_infer_columns(statement: Statement) -> bool:
+    if statement.kind != DEPLOY:
+        return False
+    # Only a command with SQL should wait for its parser to load.
+    from pipelines.sql.planner.inference import names_schema_format
+
+    return names_schema_format(statement.text)
 
 
 def deploy(

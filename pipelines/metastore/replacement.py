@@ -8,6 +8,7 @@ their topics, so the query resumes from its offsets if a later version brings it
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
 from pipelines.metastore.pipeline_body import PipelineBody, StageEntry, all_entries, revision_of, stages_of, with_plan
 from pipelines.metastore.results import ResultTopics, plans_to_deploy
@@ -15,8 +16,10 @@ from pipelines.plan.editions import Editions, editions_of
 from pipelines.plan.replacement import ADDED, INCOMPATIBLE, REMOVED, UNCHANGED, QueryChange, by_query, compare
 from pipelines.plan.stage import SCRIPT, Stage
 from pipelines.sources.resolve import is_same_query, resolved_like
-from pipelines.sql import Pipeline, SqlError, parse_pipeline
 from statestore.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from pipelines.sql import Pipeline
 
 # Creates a stage's topics, and returns its entry for `queries`.
 Create = Callable[[Stage], StageEntry]
@@ -53,6 +56,9 @@ def sql_changes(
 
     Raises `SqlError`.
     """
+    # Only a command with SQL should wait for its parser to load.
+    from pipelines.sql import SqlError, parse_pipeline
+
     stored = {stage.name: stage for stage in stages_of(all_entries(body))}
     # An added query gets as many tasks as the pipeline's others, whatever the `tasks` setting is now.
     tasks = next((stage.tasks for stage in stored.values() if not stage.stateless), default_tasks)

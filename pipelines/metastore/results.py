@@ -6,7 +6,7 @@ the values from its first deployment, and its number of tasks.
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from pipelines.plan import Query, Source
 from pipelines.plan.conventions import MURMUR2, Conventions
@@ -15,7 +15,9 @@ from pipelines.plan.sql_plan import result_query, sql_plan_of
 from pipelines.plan.stage import Stage, stage_of
 from pipelines.plan.table_stages import in_stages
 from pipelines.plan.written_records import with_written_fields
-from pipelines.sql import Pipeline
+
+if TYPE_CHECKING:
+    from pipelines.sql import Pipeline
 
 
 class ResultTopics(Protocol):

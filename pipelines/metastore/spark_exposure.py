@@ -12,8 +12,6 @@ from pipelines.metastore.projection import Snapshot
 from pipelines.metastore.statement import DEPLOY, DEPLOY_JOB, SQL, Statement
 from pipelines.metastore.validate import find_body
 from pipelines.spark.exposure import exposed_secrets
-from pipelines.sql.parser.statements import parse_statement
-from pipelines.sql.parser.tree import CreateAs, InsertSelect
 from statestore.errors import InvalidConfig
 
 HINT = (
@@ -49,6 +47,10 @@ def require_private_deploy(statement: Statement, snapshot: Snapshot, settings: S
 
 def _has_new_code(statement: Statement, snapshot: Snapshot) -> bool:
     if statement.kind == SQL:
+        # Only a command with SQL should wait for its parser to load.
+        from pipelines.sql.parser.statements import parse_statement
+        from pipelines.sql.parser.tree import CreateAs, InsertSelect
+
         return isinstance(parse_statement(statement.text).statement, CreateAs | InsertSelect)
     if statement.kind not in (DEPLOY, DEPLOY_JOB) or statement.reverts_to is not None:
         return False

@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from pipelines.config import names
 from pipelines.metastore.checkpoint_uses import (
@@ -66,9 +66,10 @@ from pipelines.plan.sink import sink_plan
 from pipelines.plan.sql_plan import result_query
 from pipelines.plan.stage import Stage, stage_from_json, stage_of
 from pipelines.sources.resolve import is_deployed_as
-from pipelines.sql import Pipeline, parse_pipeline, parse_statement
-from pipelines.sql.planner.pipeline import parse_in_any_edition
 from statestore.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from pipelines.sql import Pipeline
 
 DESIRED, RESULT, DROPPED = "desired", "result", "dropped"
 RUNNING, STOPPED = "running", "stopped"
@@ -161,12 +162,17 @@ class Accepted:
 def check(statement: Statement, default_tasks: int) -> None:
     """Run the checks that need no definitions, before other writers are fenced. Raises `SqlError` or `InvalidInput`."""
     if statement.kind == SQL:
+        # Only a command with SQL should wait for its parser to load.
+        from pipelines.sql import parse_statement
+
         parse_statement(statement.text)
         return
     names.require_name(statement.pipeline, "pipeline")
     if statement.kind not in KINDS:
         raise InvalidInput("unknown kind of statement", kind=statement.kind, known=", ".join(KINDS))
     if statement.kind == DEPLOY:
+        from pipelines.sql.planner.pipeline import parse_in_any_edition
+
         parsed = parse_in_any_edition(statement.text, pipeline=statement.pipeline, default_tasks=default_tasks)
         if statement.backfill is not None:
             statement.backfill.select(_parsed_backfills(parsed))
@@ -228,6 +234,8 @@ def unknown_pipeline(name: str, known: list[str]) -> InvalidInput:
 def _deploy(
     statement: Statement, snapshot: Definitions, resources: ExternalResources, *, shares_results: bool
 ) -> Accepted:
+    from pipelines.sql import parse_pipeline
+
     pipeline = statement.pipeline
     existing = find_body(snapshot, pipeline)
     editions = stored_editions(existing or (find_body(snapshot, statement.origin) if statement.origin else None))

@@ -79,7 +79,7 @@ class Exporter:
         query = self._request.query
         failure = self.idle.run_until([query])
         if query not in self.idle.started:
-            reason = "the script does not start it before its first wait"
+            reason = "the script does not start it before it waits for its queries"
             raise self.idle.explained(failure or not_exportable(query, reason))
         try:
             return self._export(*self.idle.started[query])

@@ -13,6 +13,7 @@ from pipelines.spark import jvm
 from pipelines.spark.cluster import is_cluster, with_cluster_defaults
 from pipelines.spark.downloads import download
 from pipelines.spark.frames import cloned
+from pipelines.spark.local_files import use_local_files
 from pipelines.spark.tuning import with_tuning
 
 SCRIPT_OPTIONS = {"spark.python.daemon.module": "pipelines.script_runtime.hosting.worker_daemon"}
@@ -41,6 +42,8 @@ def script_conf(settings: Settings, work: Path, jars: Iterable[Path | str], opti
         paths[paths.index(url)] = str(copy)
     if is_cluster(settings):
         conf.set("spark.jars", ",".join(paths))
+    elif settings.spark_tuning:
+        use_local_files(conf)
     return with_tuning(with_cluster_defaults(conf, settings), settings)
 
 

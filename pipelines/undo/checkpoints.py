@@ -29,7 +29,9 @@ from statestore.errors import InvalidInput
 from statestore.snapshots.points import RestorePoint
 
 _OTHER_CODE_HINT = "rewind with --revert, or deploy code that keeps the state of that time"
-_NOT_TRIED = "its script starts it after the first wait, and the code that will replay has not yet run on this state"
+_NOT_TRIED = (
+    "its script starts it after waiting for another query, and the code that will replay has not yet run on this state"
+)
 
 
 def check_position(

@@ -49,7 +49,9 @@ class Undone(NamedTuple):
 def known_verdict(query: str, verdict: ReplayVerdict | None) -> ReplayVerdict:
     """The verdict on a `pipeline.query` in a chain. Raises `InvalidInput` unless it says what the query streams from."""
     if verdict is None or verdict.streams is None:
-        reason = "its script starts it after the first wait, and no driver of this release has yet seen its plan"
+        reason = (
+            "its script starts it after waiting for another query, and no driver of this release has yet seen its plan"
+        )
         raise cannot_go_back(query, reason, "let its pipeline run up to that query, and then rewind")
     return verdict
 

@@ -18,8 +18,8 @@ from pipelines.tables.sources import has_changed_rows
 from pipelines.undo.differences import against_every_rewind
 from pipelines.undo.found import FoundQuery
 
-_UNJUDGED = "its script starts it after the first wait, and no driver of this release has yet seen its plan"
-_UNCHECKED = "it joins {}, which cannot be checked because the script starts it after its first wait"
+_UNJUDGED = "its script starts it after waiting for another query, and no driver of this release has yet seen its plan"
+_UNCHECKED = "it joins {}, which cannot be checked because the script starts it after waiting for another query"
 _OPAQUE_LOOKUP = "its function uses a database, or another source that does not show whether its rows have changed"
 
 

@@ -53,17 +53,27 @@ GOOD, BAD = "o.cents AS cents", "o.cents * 100 AS cents"
 
 
 class Orders:
-    """Sends orders. `sums` has the right content of gold after each."""
+    """Sends orders. `sums` has the right content of gold after each, and `sent_at` the monotonic time of each."""
 
     def __init__(self, bootstrap):
-        self.sums = [Counter()]
-        self._producer = ck.Producer({"bootstrap.servers": bootstrap})
+        self.sums, self.sent_at = [Counter()], {}
+        self._producer = ck.Producer({"bootstrap.servers": bootstrap, "queue.buffering.max.messages": 0})
 
     def send(self):
         number = len(self.sums)
         order = {"order_id": str(number), "shop": SHOPS[number % len(SHOPS)], "cents": 100 + number}
         self.sums.append(self.sums[-1] + Counter({order["shop"]: order["cents"]}))
+        self.sent_at[number] = time.monotonic()
         self._producer.produce(TOPIC, json.dumps(order))
+        self._producer.flush()
+
+    def send_many(self, count):
+        """Send orders that together have one entry of `sums`."""
+        number = len(self.sums)
+        self.sums.append(self.sums[-1] + Counter({SHOPS[0]: count}))
+        for each in range(count):
+            self._producer.produce(TOPIC, json.dumps({"order_id": f"{number}-{each}", "shop": SHOPS[0], "cents": 1}))
+            self._producer.poll(0)
         self._producer.flush()
 
     @contextmanager
@@ -123,8 +133,8 @@ class Chain:
         )
         return time.monotonic() - began
 
-    def deploy(self):
-        for layer in LAYERS:
+    def deploy(self, *layers):
+        for layer in layers:
             self.command("deploy", f"{layer}.py", "-p", layer, *(["--writes", "revenue=lake/gold"] * (layer == "gold")))
 
     def start(self):
@@ -149,8 +159,12 @@ class Chain:
         return self.command("rewind", "bronze", "--before-revision", str(revision), "--revert", "--downstream", flag)
 
 
-def stock_start_s(chain, folder):
-    """The jobs get copies of the chain's empty tables, and their jars are resolved before the clock starts."""
+@contextmanager
+def stock_jobs(chain, folder):
+    """Gives a function that starts the jobs on stock Spark, and returns the seconds until gold is right.
+
+    The jobs get copies of the chain's empty tables, and their jars are resolved before the clock starts.
+    """
     shutil.copytree(EXAMPLE, folder)
     shutil.copytree(chain.folder / "lake", folder / "lake")
     common = folder / "common.py"
@@ -168,7 +182,8 @@ def stock_start_s(chain, folder):
         "PYTHONPATH": paths,
         "SPARK_LOCAL_IP": "127.0.0.1",
     }
-    with ExitStack() as stack:
+
+    def start():
         log, began = stack.enter_context((folder / "jobs.log").open("w")), time.monotonic()
         for layer in LAYERS:
             job = subprocess.Popen(
@@ -177,6 +192,9 @@ def stock_start_s(chain, folder):
             stack.callback(_kill, job)
         await_gold("an order in stock Spark's gold", folder, lambda found: found == chain.orders.sums[-1])
         return time.monotonic() - began
+
+    with ExitStack() as stack:
+        yield start
 
 
 def _kill(job):
@@ -208,10 +226,11 @@ def measure(chain, commits):
     """The seconds of each step."""
     orders = chain.orders
     orders.send()
-    chain.deploy()
+    chain.deploy(*LAYERS)
     # Otherwise a class archive would be made beside the timed steps.
     warm_up(Settings(), delta_jars=script_jars([DELTA]))
-    found = {"start": stock_start_s(chain, chain.folder.with_name("stock"))}
+    with stock_jobs(chain, chain.folder.with_name("stock")) as start:
+        found = {"start": start()}
     tell(f"{found['start']:.1f} s for stock Spark's start")
     with orders.steadily():
         chain.start()

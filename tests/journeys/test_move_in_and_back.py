@@ -1,6 +1,6 @@
-"""The README's job moves to Rollforward, goes back to Spark with its state, and returns.
+"""The guide's job moves to Rollforward, goes back to Spark with its state, and returns.
 
-It follows "Move a job in, and back" in the README, and then the guide "Take over a Spark job's state, and give it back".
+It follows docs/guides/pyspark.md, and then the guide "Take over a Spark job's state, and give it back".
 """
 
 import os

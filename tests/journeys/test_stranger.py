@@ -1,6 +1,6 @@
 """A second person follows the README against the team's Kafka, and someone writes a replacement into the command log.
 
-Production is the README's script. Its counts stay exact, and its driver is the same process throughout.
+Production is the migration guide's script. Its counts stay exact, and its driver is the same process throughout.
 """
 
 import base64

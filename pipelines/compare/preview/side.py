@@ -131,7 +131,7 @@ class PreviewSide(Inspector):
         """Run the script up to its first wait. Raises as `Inspector.run` does."""
         inspection = self._examine()
         self._outputs.note_written(0)
-        later = "it has failed before its first wait" if self._has_failed else self._later_start()
+        later = "it has failed before it waits for its queries" if self._has_failed else self._later_start()
         return Reached({name: _shape(*each) for name, each in self._started.items()}, inspection, later)
 
     def prepare(self, member: Member, why_empty: str) -> Start | str:

@@ -86,7 +86,7 @@ def require_started(fresh: Iterable[str], started: Sequence[QueryRecord]) -> Non
     """Raise `InvalidInput` unless the deploy has seen every query that is to start fresh."""
     if missing := sorted(set(fresh) - {record.name for record in started}):
         raise InvalidInput(
-            "--start-fresh names a query that the script does not start before its first wait",
+            "--start-fresh names a query that the script does not start before it waits for its queries",
             query=", ".join(missing),
             started=", ".join(record.name for record in started),
             hint="give it a new queryName and checkpointLocation instead; a query with a new name needs no --start-fresh",

@@ -5,9 +5,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache
 from glob import glob
+from importlib import metadata
 from pathlib import Path
-
-import pyspark
 
 from pipelines.config import urls
 from pipelines.scripts.deployment.definition import Packages
@@ -18,7 +17,7 @@ from pipelines.spark_compat import DELTA_VERSION
 from statestore.errors import InvalidInput
 
 SCALA = "2.13"
-_SPARK = pyspark.__version__
+_SPARK = metadata.version("pyspark")
 _SPARK_LINE = ".".join(_SPARK.split(".")[:2])
 DELTA_PACKAGE = f"io.delta:delta-spark_{_SPARK_LINE}_{SCALA}:{DELTA_VERSION}"
 # `lake_packages.py` replaces these if they are for another Spark or Scala.
@@ -31,7 +30,7 @@ _CONNECTOR = re.compile(
 )
 _AVRO = re.compile(r"spark-avro_.*")
 _SCALA_SUFFIX = re.compile(r"_(2\.1[0-2]|3)(?=$|-)")
-_JARS = Path(pyspark.__file__).with_name("jars")
+_JARS = Path(str(metadata.distribution("pyspark").locate_file("pyspark/jars")))
 _INCLUDED_GROUPS = ("org.apache.spark", "org.scala-lang")
 _MODULE_JAR = re.compile(r"(?:org\.apache\.spark_|org\.scala-lang_)?((?:spark|scala)-[a-z-]+?)(?:_[\d.]+)?-\d.*\.jar")
 # The service decides where Spark runs, and our jobs must run each task once, in our own Python workers.

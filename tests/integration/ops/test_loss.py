@@ -15,7 +15,8 @@ from ops.undo.rewind import rewind
 from pipelines.metastore.api import StatementIn
 from pipelines.metastore.embedded import execute, set_desired_state
 from pipelines.metastore.positions import Position, record_position
-from pipelines.metastore.statement import Job, deploy_job, deploy_script, drop_pipeline, read_statement
+from pipelines.metastore.statement import Job, deploy_job, deploy_script, drop_pipeline
+from pipelines.metastore.statement_text import read_statement
 from pipelines.plan.refs import CheckpointRef, QueryRefs, SinkKind, SinkRef
 from pipelines.reads.dead_letters import count_reasons
 from pipelines.scripts.deployment.definition import SPARK, QueryRecord, Script

@@ -36,9 +36,9 @@ def test_the_delta_example_names_the_package_for_this_spark_and_runs_twice(world
     assert list("abcd") == sorted(DeltaTable(world.folder / "table").to_pandas()["v"])
 
 
-def test_the_readmes_job_runs_twice(world):
+def test_the_guides_job_runs_twice(world):
     totals = f"{world.name}-totals"
-    script = example("README.md", "python", "# job.py")
+    script = example("docs/guides/pyspark.md", "python", "# job.py")
     world.write("job.py", script.replace('"orders"', repr(world.name)).replace('"totals"', repr(totals)))
     world.deploy("--", world.settings.bootstrap_servers)
     # The job starts at the end of its topic.

@@ -76,7 +76,7 @@ class Shop:
         objects = {path: path.read_bytes() for path in self.lake.rglob("*") if path.is_file()}
         admin = AdminClient({"bootstrap.servers": self.broker})
         groups = {each.group_id for each in admin.list_consumer_groups().result().valid}
-        records = [values(self.broker, topic) for topic in ("orders", "counts", "labels")]
+        records = [sorted(values(self.broker, topic)) for topic in ("orders", "counts", "labels")]
         return objects, records, topic_names(self.broker), groups, sorted(Path().iterdir())
 
 

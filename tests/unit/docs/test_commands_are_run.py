@@ -134,7 +134,7 @@ def test_every_command_of_the_manual_is_in_a_journey_or_an_example():
 
 
 def test_the_journeys_have_the_code_that_the_manual_shows():
-    assert example("README.md", "python", "# job.py") == (JOURNEYS / "manual" / "job.py").read_text()
+    assert example("docs/guides/pyspark.md", "python", "# job.py") == (JOURNEYS / "manual" / "job.py").read_text()
     assert example("docs/guides/sql.md", 'sql title="sales.sql"', "") == (JOURNEYS / "manual" / "sales.sql").read_text()
 
 

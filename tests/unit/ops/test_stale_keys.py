@@ -65,5 +65,5 @@ def test_stored_shapes_are_compared_without_running_the_code():
 def test_the_code_of_a_revision_without_a_usable_shape_is_run(stored):
     assert "" == reasons(stored, running=SAME)
     assert "another key expression" in reasons(stored)
-    assert "first wait" in reasons(stored, running=None)
+    assert "waits for its queries" in reasons(stored, running=None)
     assert "its code cannot be run: it failed" in reasons(stored, running=InvalidInput("it failed"))

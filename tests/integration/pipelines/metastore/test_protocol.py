@@ -8,7 +8,8 @@ import pytest
 
 from pipelines.metastore.command import PIPELINE, Change, decode, drop
 from pipelines.metastore.service import Metastore, Outcome
-from pipelines.metastore.statement import deploy_script, drop_pipeline, read_statement, start_pipeline, stop_pipeline
+from pipelines.metastore.statement import deploy_script, drop_pipeline, start_pipeline, stop_pipeline
+from pipelines.metastore.statement_text import read_statement
 from pipelines.metastore.validate import DESIRED, RESULT, Accepted
 from statestore.errors import InvalidConfig, InvalidInput, InvariantBroken
 from statestore.kafka.producer import TransactionalProducer
