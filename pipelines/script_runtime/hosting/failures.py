@@ -28,8 +28,8 @@ _ANSI_ERROR = re.compile(
 )
 # Spark's own message suggests both ways to a NULL.
 _ANSI_HINT = (
-    "correct the expression or its input, and deploy it with `--replace`. Without ANSI mode, as in Spark 3, or with a "
-    "`try_` function, there would be no error, but a NULL or a wrong value, which can drop or spoil rows unnoticed"
+    "a `try_` function, or turning ANSI mode off as in Spark 3, would hide the error, and can drop or spoil rows "
+    "unnoticed. So correct the expression or its input, and deploy it with `--replace`"
 )
 _OUR_MODULES = ("pipelines.script_runtime.", "pipelines.scripts.", "pipelines.backfill.scripts.")
 
