@@ -16,7 +16,7 @@ from pipelines.scripts.deployment.lineage import possible_queries, sql_sink_fold
 
 
 @dataclass(frozen=True)
-class Flow:
+class Node:
     """What a query streams from and writes. Tables are locations, and `sources` are as in a `QueryRecord`."""
 
     name: QueryName
@@ -28,20 +28,20 @@ class Flow:
 
 
 class Chain:
-    """The queries of these pipelines. `flows` has them by pipeline. A table that is only joined links nothing."""
+    """The queries of these pipelines. `nodes` has them by pipeline. A table that is only joined links nothing."""
 
     def __init__(self, settings: Settings, rows: Iterable[PipelineDefinition]) -> None:
-        self.flows: dict[str, list[Flow]] = defaultdict(list)
+        self.nodes: dict[str, list[Node]] = defaultdict(list)
         for row in rows:
             # A corrupt definition is reported for its own pipeline.
             with suppress(LookupError, TypeError, ValueError):
-                self.flows[row.name] = list(_of_script(row) if row.script else _of_sql(settings, row))
-        self._all = {flow.name: flow for flows in self.flows.values() for flow in flows}
-        self._tables = WrittenTables((each, flow.name) for flow in self._all.values() for each in flow.written_tables)
+                self.nodes[row.name] = list(_of_script(row) if row.script else _of_sql(settings, row))
+        self._all = {node.name: node for nodes in self.nodes.values() for node in nodes}
+        self._tables = WrittenTables((each, node.name) for node in self._all.values() for each in node.written_tables)
         self._topics: dict[str, list[QueryName]] = defaultdict(list)
-        for flow in self._all.values():
-            for topic in flow.written_topics:
-                self._topics[topic].append(flow.name)
+        for node in self._all.values():
+            for topic in node.written_topics:
+                self._topics[topic].append(node.name)
         self._writers: dict[QueryName, list[QueryName]] = {}
 
     def topic_writers(self, topic: str) -> list[QueryName]:
@@ -55,12 +55,12 @@ class Chain:
     def writers(self, name: QueryName) -> list[QueryName]:
         """The other queries that write what this one streams from."""
         if name not in self._writers:
-            flow = self._all.get(name, Flow(name))
-            topics = flow.read_topics
-            if flow.sources:
-                topics = [each for each in self._topics if may_read(each, flow.read_topics, flow.sources)]
+            node = self._all.get(name, Node(name))
+            topics = node.read_topics
+            if node.sources:
+                topics = [each for each in self._topics if may_read(each, node.read_topics, node.sources)]
             found = [writer for topic in topics for writer in self.topic_writers(topic)]
-            found += [writer for table in flow.read_tables for writer in self.table_writers(table)]
+            found += [writer for table in node.read_tables for writer in self.table_writers(table)]
             self._writers[name] = [each for each in dict.fromkeys(found) if each != name]
         return self._writers[name]
 
@@ -74,23 +74,23 @@ class Chain:
 
     def pipelines_upstream(self, pipelines: Iterable[str]) -> set[str]:
         """The pipelines that have a query `upstream` of one in these."""
-        flows = (flow for pipeline in pipelines for flow in self.flows[pipeline])
-        return {each.pipeline for flow in flows for each in self.upstream(flow.name)}
+        nodes = (node for pipeline in pipelines for node in self.nodes[pipeline])
+        return {each.pipeline for node in nodes for each in self.upstream(node.name)}
 
 
-def _of_script(row: PipelineDefinition) -> Iterator[Flow]:
+def _of_script(row: PipelineDefinition) -> Iterator[Node]:
     for record in possible_queries(row):
         topics = (record.topic, *(each.target for each in record.written if each.kind is SinkKind.TOPIC))
         name, written = QueryName(row.name, record.name), tuple(filter(None, topics))
-        yield Flow(name, record.topics, written, record.tables, record.written_tables, record.sources)
+        yield Node(name, record.topics, written, record.tables, record.written_tables, record.sources)
 
 
-def _of_sql(settings: Settings, row: PipelineDefinition) -> Iterator[Flow]:
+def _of_sql(settings: Settings, row: PipelineDefinition) -> Iterator[Node]:
     for query, stages in deployed_chains(row).items():
         first, last = stages[0].stage, stages[-1].stage
         read = [each.topic for each in first.read_inputs.values()]
         if (sink := sink_plan(last)) is None:
-            yield Flow(QueryName(row.name, query), read, [last.output.topic])
+            yield Node(QueryName(row.name, query), read, [last.output.topic])
         else:
             folders = [each.location for each in sql_sink_folders([sink], settings)]
-            yield Flow(QueryName(row.name, query), read, written_tables=folders)
+            yield Node(QueryName(row.name, query), read, written_tables=folders)

@@ -182,7 +182,7 @@ def verdicts(
     lags = {QueryName(name, lag.query): lag for name, verdict in found.items() for lag in verdict.lag.queries}
     judged = {}
     for name in sorted(found if names is None else found.keys() & names):
-        queries = (flow.name for flow in chain.flows[name]) if own else ()
+        queries = (node.name for node in chain.nodes[name]) if own else ()
         delays = {each.query: upstream_delay(each, chain.upstream(each), own, lags) for each in queries}
         judged[name] = _with_delays(found[name], {query: each for query, each in delays.items() if each is not None})
     return judged

@@ -37,6 +37,7 @@ class Format:
     has_versions: its log shows each change of rows. A stream's offsets name a version, from which it can be read again.
     has_arrow_writer: its files can be written from Arrow, and read without Spark.
     has_costly_sink: Spark's own sink spends more on each commit than Arrow's.
+    is_text: its readers depend on the options of its writer. With `is_read_by_position`, also on the order of the columns.
     path_may_be_name: a `path` without a slash is the name of a table.
     export_obstacle: why a query that writes it cannot be exported to Spark; empty if it can.
     log_folder: the folder of its log, among its files.
@@ -52,6 +53,8 @@ class Format:
     has_versions: bool = False
     has_arrow_writer: bool = False
     has_costly_sink: bool = False
+    is_text: bool = False
+    is_read_by_position: bool = False
     path_may_be_name: bool = False
     export_obstacle: str = ""
     log_folder: str = ""
@@ -67,8 +70,11 @@ _FILES = Format(
 _FORMATS = {
     # Only from these three can rows be read back and rewritten unchanged.
     "parquet": replace(_FILES, can_backfill=True, has_arrow_writer=True),
-    **dict.fromkeys(("orc", "json"), replace(_FILES, can_backfill=True)),
-    **dict.fromkeys(("csv", "text", "avro", "xml"), _FILES),
+    "orc": replace(_FILES, can_backfill=True),
+    "json": replace(_FILES, can_backfill=True, is_text=True),
+    "avro": _FILES,
+    "csv": replace(_FILES, is_text=True, is_read_by_position=True),
+    **dict.fromkeys(("text", "xml"), replace(_FILES, is_text=True)),
     "delta": Format(
         CommitLog.DELTA,
         "Delta commits the query id and batch id with the rows",

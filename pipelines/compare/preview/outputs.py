@@ -28,13 +28,12 @@ from pipelines.spark.sandbox import Sandbox
 from pipelines.spark.scala import active
 from pipelines.tables.calls.changes import Change
 from pipelines.tables.catalog import describe_table
-from pipelines.tables.formats import is_file_format
+from pipelines.tables.formats import format_named, is_file_format
 from pipelines.tables.net_changes import FileId, Layout, NetChanges
 from pipelines.tables.writer import Writer
 from pipelines.tables.writes.base import Write
 
-# The readers of any other format depend on the options of its writer, other than these.
-_SELF_DESCRIBING = ("parquet", "orc", "avro")
+# The options of a writer on which no reader depends.
 _OF_STORAGE = ("compression", "maxrecordsperfile", "partitionoverwritemode", "retention")
 _COMMIT = re.compile(r"(.*)/_delta_log/(\d{20})\.json")
 
@@ -175,11 +174,11 @@ class Outputs:
 
         self._exports[key] = export
         layout = {"format": folder.format, **({"partitions": max(partitions)} if names else {})}
-        if folder.format not in _SELF_DESCRIBING:
+        if format_named(folder.format).is_text:
             options = {name.lower(): value for name, value in folder.options.items()}
             shown = (name for name in sorted(options) if name not in _OF_STORAGE and "." not in name)
             layout["options"] = without_secrets(", ".join(f"{name}={options[name]}" for name in shown))
-        if folder.format == "csv":
+        if format_named(folder.format).is_read_by_position:
             layout["order of the columns"] = ", ".join(folder.schema.names)
         return self._at(key, _definition(folder.schema, layout))
 

@@ -99,10 +99,11 @@ def test_root_help_lists_every_command() -> None:
     assert COMMANDS == [name for name in COMMANDS if f" {name} " in result.stdout]
 
 
-def test_root_help_groups_every_command_and_begins_with_those_of_a_first_day() -> None:
+def test_root_help_groups_every_command_and_begins_with_the_twelve_that_a_team_needs() -> None:
     shown = call("--help").stdout
     assert ["Options", *PANELS] == re.findall(r"╭─ (.+?) ─", shown)
-    assert ["up", "deploy", "start", "status", "query", "down"] == re.findall(r"^│ (\w\S*)", shown, re.MULTILINE)[:6]
+    needed = "up compare deploy start stop status logs dead-letters diff rewind revert doctor"
+    assert needed == " ".join(re.findall(r"^│ (\w\S*)", shown, re.MULTILINE)[:12])
 
 
 @pytest.mark.parametrize("command", ["", "deploy", "status", "snapshots", "snapshots gc"])

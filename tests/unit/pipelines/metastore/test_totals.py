@@ -72,6 +72,7 @@ def test_the_migration_counts_neither_a_backfill_nor_a_dropped_pipeline(registry
             "warnings",
             "table_summaries",
             "trust",
+            "undo_progress",
         ):
             connection.execute(text(f"DROP TABLE {table}"))
         for column in ("agent", "revision", "renewals", "is_transient", "progress", "failure"):
