@@ -11,7 +11,7 @@ from pipelines.metastore.revisions import GitCommit
 
 log = structlog.get_logger()
 _TIMEOUT_S = 10.0
-_HOST, _PATH = r"(?P<host>[\w-]+(\.[\w-]+)+)", r"(?P<path>[\w~-][\w.~/-]*?)(\.git)?/?"
+_HOST, _PATH = r"(?P<host>([\w-]+\.)+[A-Za-z]+)", r"(?P<path>[\w~-][\w.~/-]*?)(\.git)?/?"
 # The remotes from which a web address can be derived. A login is left out, and so is the port of SSH.
 _REMOTES = (
     re.compile(rf"https://([^/]*@)?{_HOST}(?P<port>:\d+)?/{_PATH}", re.ASCII),
@@ -34,7 +34,8 @@ def commit_of(main: Path, others: Sequence[Path] = ()) -> GitCommit | None:
         commit, root = head.splitlines()
         changed = _git(main, "status", "--porcelain", "--untracked-files=no")
         named = [f":(literal){each}" for each in (main, *others) if each.is_relative_to(root)]
-        untracked = _git(main, "ls-files", "--others", "--exclude-standard", "--", *named, "*.py")
+        modules = [":(glob)*.py"] if main.suffix == ".py" else []
+        untracked = _git(main, "ls-files", "--others", "--exclude-standard", "--", *named, *modules)
         remote = _git(main, "remote", "get-url", "origin") or ""
     except (OSError, subprocess.TimeoutExpired) as error:
         log.info("git did not tell the commit of the code", kind=type(error).__name__)

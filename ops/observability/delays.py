@@ -1,6 +1,5 @@
 """Says which query keeps input from reaching a table, and why. No I/O."""
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -8,12 +7,6 @@ from typing import Any, NamedTuple
 
 from ops.observability.lag import QueryLag
 from ops.terminal.output import duration
-from pipelines.config.settings import Settings
-from pipelines.metastore.cron import next_tick_ms
-from pipelines.metastore.registry import DriverRow, PipelineDefinition
-
-# How long after its tick a scheduled script may take to get a driver.
-_TICK_LATE_S = 300.0
 
 
 class QueryName(NamedTuple):
@@ -110,31 +103,13 @@ def slowest(delays: Sequence[Delay]) -> Delay | None:
 
 
 def upstream_delay(
-    name: QueryName, upstream: Sequence[QueryName], own: Mapping[QueryName, Delay], lags: Mapping[QueryName, QueryLag]
+    upstream: Sequence[QueryName], own: Mapping[QueryName, Delay], lags: Mapping[QueryName, QueryLag]
 ) -> Delay | None:
-    """The slowest of the queries `upstream` of this one, given every query's `own` delay and its lag.
+    """The slowest of the queries `upstream` of one, given every query's `own` delay and its lag.
 
-    Its age is that of the oldest input that waits anywhere on the way.
+    Its age is that of the oldest input that waits at any of them.
     """
     delay = slowest([own[each] for each in upstream if each in own])
     if delay is None or delay.seconds is None:
         return delay
-    return replace(delay, seconds=max(lags[each].seconds or 0.0 for each in (name, *upstream) if each in lags))
-
-
-def has_missed_tick(row: PipelineDefinition, driver: DriverRow | None) -> bool:
-    """Whether a script's schedule should have started it since its last driver ended."""
-    assert row.start_schedule is not None
-    ended = (row.revisions[-1].at or row.deployed_at) if driver is None else driver.heartbeat_at
-    tick_ms = next_tick_ms(row.start_schedule["cron"], row.start_schedule["timezone"], round(ended * 1000))
-    return time.time() > tick_ms / 1000 + _TICK_LATE_S
-
-
-def is_overdue(
-    settings: Settings, row: PipelineDefinition, driver: DriverRow | None, lag: QueryLag, interval_s: float
-) -> bool:
-    """Whether a query's input has waited for too long. That of a scheduled script counts from its live `driver`'s start."""
-    waited_s = lag.seconds or 0.0
-    if row.start_schedule is not None:
-        waited_s = min(waited_s, 0.0 if driver is None else time.time() - driver.started_at)
-    return waited_s - interval_s > settings.check_output_age_s_max
+    return replace(delay, seconds=max(lags[each].seconds or 0.0 for each in upstream if each in lags))

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from ops.drivers.driver_status import STOPPING, PipelineStatus, is_up, standbys_text
 from ops.drivers.recovery_status import STALLED_S_MAX, running_restore
 from ops.drivers.restarts import RestartRow
-from ops.observability.delays import is_overdue
 from ops.observability.failure import restart_error
 from ops.observability.lag import PipelineLag
 from ops.observability.stalls import JudgedQuery
@@ -283,14 +282,14 @@ def differing(row: PipelineDefinition, state: str) -> Outcome:
 
 def warning(
     settings: Settings,
-    row: PipelineDefinition,
     seen: PipelineStatus,
-    driver: DriverRow | None,
     state: str,
     cause: str,
     lag: PipelineLag,
     letters: Mapping[str, int] | None,
     queries: Collection[JudgedQuery],
+    *,
+    has_old_input: bool,
 ) -> Outcome:
     """The most serious trouble of a pipeline that is not failing."""
     headline = state.capitalize()
@@ -334,10 +333,7 @@ def warning(
         return Health.WARNING, "Running, in a long batch", f"A batch of {long} has run for over {duration(age_s_max)}."
     if letters and sum(letters.values()) > settings.check_dead_letters_max:
         return Health.WARNING, f"{headline}, with dead letters", letters_cause(seen.pipeline, letters)
-    intervals = {facts.query: facts.interval_s for facts, _ in queries}
-    is_late = any(is_overdue(settings, row, driver, each, intervals.get(each.query, 0.0)) for each in lag.queries)
-    is_late |= (lag.offsets or 0) > settings.check_lag_records_max
-    if state == RUNNING and is_late:
+    if state == RUNNING and (has_old_input or (lag.offsets or 0) > settings.check_lag_records_max):
         return Health.WARNING, "Running, far behind", f"Its input has a backlog. {cause}"
     if state == RUNNING and any(standby["state"] != "ready" for standby in seen.standbys):
         return Health.WARNING, "Running, standbys not ready", f"Standbys: {standbys_text(seen.standbys)}."

@@ -38,7 +38,12 @@ def further_causes(verdict: Verdict, *, shows_errors: bool = True) -> list[str]:
     found = []
     if verdict.undo is not None and verdict.undo.is_running and verdict.undo.text not in verdict.cause:
         found.append(f"An undo is at {verdict.undo.text}.")
-    if verdict.is_behind and (delay := verdict.delay) is not None and delay.text != verdict.cause:
+    if (
+        verdict.is_behind
+        and (delay := verdict.delay) is not None
+        and delay.text != verdict.cause
+        and delay.at.pipeline != verdict.pipeline
+    ):
         found.append(delay.text if shows_errors else delay.public_text)
     return found
 

@@ -7,7 +7,7 @@ of Kafka, repeated restarts, stalls, dead letters, lag, and input that waits ups
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from infra.stack import Stack
 from ops.drivers.driver_status import PipelineStatus, is_elsewhere, is_up, statuses
@@ -18,13 +18,13 @@ from ops.drivers.restarts import RestartRow, Restarts
 from ops.drivers.supervision import is_steady
 from ops.mailbox.group import read_group
 from ops.observability import outcomes
-from ops.observability.delays import Delay, QueryName, Reason, has_missed_tick, is_overdue, slowest, upstream_delay
+from ops.observability.delays import Delay, QueryName, Reason, slowest, upstream_delay
 from ops.observability.failure import Failure, driver_failure, with_full_disk, with_way_back
 from ops.observability.lag import Lag, PipelineLag, QueryLag, measure_lags, readable_definitions
 from ops.observability.outcomes import driver_state
 from ops.observability.recent_letters import recent_letters
-from ops.observability.stalls import JudgedQuery, judged_queries
-from ops.observability.states import FAILED, Health, State
+from ops.observability.stalls import JudgedQuery, has_missed_tick, judged_queries, overdue_queries
+from ops.observability.states import FAILED, NEVER_STARTED, Health, State
 from ops.rescaling.pending import pending_change
 from ops.undo.progress import UndoProgress, read_progress
 from pipelines.config.settings import Settings
@@ -39,6 +39,9 @@ from pipelines.metastore.standing_warnings import (
 from pipelines.metastore.stored_failure import failures_of
 from pipelines.metastore.trust import started_elsewhere
 from statestore.errors import FAULT_FIELD, Fault, fault_in
+
+if TYPE_CHECKING:
+    from ops.observability.chain import Chain
 
 _KAFKA_DOWN = "Kafka does not answer."
 
@@ -154,8 +157,10 @@ class Verdict:
 
 
 def _shown(delay: Delay | None, own: Lag) -> Delay | None:
-    """The delay, unless it is only possible, and the own lag says more."""
-    return delay if delay is not None and (delay.is_certain or own.offsets == 0) else None
+    """The delay, unless the query's own unread input is older, or the delay's is not known."""
+    if delay is None or own.offsets == 0:
+        return delay
+    return delay if delay.is_certain and (delay.seconds or 0.0) >= (own.seconds or 0.0) else None
 
 
 def verdicts(
@@ -177,13 +182,13 @@ def verdicts(
         name: Verdict(name, FAILED, Health.FAILING, "Failing", cause, PipelineLag(error=cause), None)
         for name, cause in unreadable.items()
     }
-    found |= _own_verdicts(settings, registry, rows, recovering)
+    found |= _own_verdicts(settings, registry, rows, chain, recovering)
     own = {delay.at: delay for verdict in found.values() for delay in verdict.own_delays.values()}
     lags = {QueryName(name, lag.query): lag for name, verdict in found.items() for lag in verdict.lag.queries}
     judged = {}
     for name in sorted(found if names is None else found.keys() & names):
         queries = (node.name for node in chain.nodes[name]) if own else ()
-        delays = {each.query: upstream_delay(each, chain.upstream(each), own, lags) for each in queries}
+        delays = {each.query: upstream_delay(chain.upstream(each), own, lags) for each in queries}
         judged[name] = _with_delays(found[name], {query: each for query, each in delays.items() if each is not None})
     return judged
 
@@ -198,7 +203,11 @@ def _with_delays(verdict: Verdict, delays: Mapping[str, Delay]) -> Verdict:
 
 
 def _own_verdicts(
-    settings: Settings, registry: Registry, rows: Sequence[PipelineDefinition], recovering: Collection[str]
+    settings: Settings,
+    registry: Registry,
+    rows: Sequence[PipelineDefinition],
+    chain: Chain,
+    recovering: Collection[str],
 ) -> dict[str, Verdict]:
     """The verdicts without what lies upstream."""
     found = {}
@@ -237,6 +246,7 @@ def _own_verdicts(
         live = driver if seen.alive else None
         queries = judged_queries(settings, registry, row, live, lag) if live and seen.state == RUNNING else []
         stalled = tuple(facts.query for facts, condition in queries if condition >= Condition.LATE)
+        overdue = overdue_queries(settings, registry, row, live, lag, queries)
         unresolved = outcomes.unresolved(seen, state, failures, restart)
         barrier = (
             outcomes.untrusted(row, seen, is_member=is_member)
@@ -257,7 +267,7 @@ def _own_verdicts(
             outcome = (
                 outcomes.more_urgent(barrier, failing)
                 or outcomes.ignoring_definition(row, state)
-                or outcomes.warning(settings, row, seen, live, state, cause, lag, reasons, queries)
+                or outcomes.warning(settings, seen, state, cause, lag, reasons, queries, has_old_input=bool(overdue))
                 or outcomes.moved(row, state)
                 or outcomes.differing(row, state)
                 or (Health.OK, state.capitalize(), cause)
@@ -286,45 +296,49 @@ def _own_verdicts(
             *(fault, recovery, stalled, failure, warnings, _has_failed_write(seen, state, live)),
             failure_times(row, failures, attempts),
         )
-        delays = {} if is_kafka_down else _own_delays(settings, row, verdict, driver, queries)
+        halted, names = _why_halted(registry, row, verdict, driver), [node.name.query for node in chain.nodes[row.name]]
+        delays = {} if is_kafka_down else _own_delays(settings, verdict, names, halted, overdue, queries)
         found[row.name] = replace(verdict, own_delays=delays, undo=undos.get(row.name))
     return found
 
 
 def _own_delays(
     settings: Settings,
-    row: PipelineDefinition,
     verdict: Verdict,
-    driver: DriverRow | None,
+    names: Sequence[str],
+    halted: Reason | None,
+    overdue: Collection[str],
     queries: Sequence[JudgedQuery],
 ) -> dict[str, Delay]:
     """Why each query that has unread input, or may have, is not reading it. One within its limits has no entry."""
-    intervals = {facts.query: facts.interval_s for facts, _ in queries}
     stuck = {
         facts.query
         for facts, condition in queries
         if condition >= Condition.STALLED or facts.open_s > settings.check_output_age_s_max
     }
-    halted, delays = _why_halted(row, verdict, driver), {}
-    for lag in verdict.lag.queries:
+    delays = {}
+    # A failed measurement lists only the queries that have finished a batch.
+    for lag in map(verdict.lag_of, dict.fromkeys((*names, *(each.query for each in verdict.lag.queries)))):
         # A rewind takes rows out of the tables, and a stuck batch has input.
         is_certain = bool(lag.offsets) or halted is Reason.REWINDING or lag.query in stuck
         if lag.offsets == 0 and not is_certain:
             continue
-        is_slow = lag.query in stuck or (lag.offsets or 0) > settings.check_lag_records_max
-        is_slow |= is_overdue(settings, row, verdict.driver, lag, intervals.get(lag.query, 0.0))
-        is_between_runs = row.start_schedule is not None and verdict.driver is None
-        reason = halted or (Reason.SLOW if is_slow and not is_between_runs else None)
+        is_slow = lag.query in {*stuck, *overdue} or (lag.offsets or 0) > settings.check_lag_records_max
+        # Without `halted`, a pipeline that is not wanted waits for its schedule.
+        is_waiting = verdict.state in (State.FINISHED, State.STOPPED, NEVER_STARTED)
+        reason = halted or (Reason.SLOW if is_slow and not is_waiting else None)
         if not is_certain and reason in (None, Reason.FINISHED):
             reason = Reason.UNKNOWN
         if reason is not None:
             error = verdict.problem.summary if reason is Reason.FAILING else ""
             seconds = lag.seconds if lag.offsets else None
-            delays[lag.query] = Delay(QueryName(row.name, lag.query), reason, is_certain, seconds, error)
+            delays[lag.query] = Delay(QueryName(verdict.pipeline, lag.query), reason, is_certain, seconds, error)
     return delays
 
 
-def _why_halted(row: PipelineDefinition, verdict: Verdict, driver: DriverRow | None) -> Reason | None:
+def _why_halted(
+    registry: Registry, row: PipelineDefinition, verdict: Verdict, driver: DriverRow | None
+) -> Reason | None:
     """Why the pipeline reads no input; None if it does, is about to, or waits for its schedule."""
     if row.rewind is not None:
         return Reason.REWINDING
@@ -333,7 +347,7 @@ def _why_halted(row: PipelineDefinition, verdict: Verdict, driver: DriverRow | N
     if row.desired == RUNNING and verdict.state != FINISHED:
         return None
     if row.start_schedule is not None and not row.awaits_undo:
-        return Reason.MISSED_TICK if has_missed_tick(row, driver) else None
+        return Reason.MISSED_TICK if has_missed_tick(registry, row, driver) else None
     return Reason.FINISHED if verdict.state == FINISHED else Reason.STOPPED
 
 

@@ -23,11 +23,20 @@ from pipelines.plan.backfills import BackfillOptions
 from statestore.errors import InvalidInput, Unrecoverable
 
 _NO_PROGRESS_S = 300.0
-# Without a time zone, a time is in UTC.
+
+
+def _in_utc(at: datetime) -> datetime:
+    """Without a time zone, a time is in UTC."""
+    try:
+        return at.replace(tzinfo=at.tzinfo or UTC).astimezone(UTC)
+    except OverflowError:
+        raise ValueError("the time is outside the years 1 to 9999") from None
+
+
 _Time = Annotated[
     datetime,
     BeforeValidator(lambda given: parse_time(given) if isinstance(given, str) and given.endswith("UTC") else given),
-    AfterValidator(lambda at: at.replace(tzinfo=at.tzinfo or UTC).astimezone(UTC)),
+    AfterValidator(_in_utc),
 ]
 _Result = dict[str, Any]
 _PREVIEWED = "The `revision` that a dry run has returned. The operation fails if the pipeline now has another."

@@ -66,7 +66,7 @@ def leader_of(row: PipelineDefinition) -> str:
 def published(engine: Engine, row: PipelineDefinition, run_id: str, on_progress: Progress) -> Iterator[Progress]:
     """Keep a row for the pipeline's rewind during the block. Gives an `on_progress` that also records its steps."""
     key, pipeline, ended = uuid.uuid4().hex, leader_of(row), threading.Event()
-    own = update(ProgressRow).filter_by(id=key)
+    own, began = update(ProgressRow).filter_by(id=key), time.time()
 
     def write(statement: Executable) -> None:
         try:
@@ -88,6 +88,8 @@ def published(engine: Engine, row: PipelineDefinition, run_id: str, on_progress:
     threading.Thread(target=beat, daemon=True, name="undo-progress").start()
     try:
         yield recording
+        # An attempt that was killed just before this one is over too.
+        write(delete(ProgressRow).where(ProgressRow.pipeline == pipeline, ProgressRow.heartbeat_at < began))
     finally:
         ended.set()
         write(delete(ProgressRow).filter_by(id=key))

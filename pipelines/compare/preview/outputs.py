@@ -28,7 +28,7 @@ from pipelines.spark.sandbox import Sandbox
 from pipelines.spark.scala import active
 from pipelines.tables.calls.changes import Change
 from pipelines.tables.catalog import describe_table
-from pipelines.tables.formats import format_named, is_file_format
+from pipelines.tables.formats import DELTA, format_named, is_file_format
 from pipelines.tables.net_changes import FileId, Layout, NetChanges
 from pipelines.tables.writer import Writer
 from pipelines.tables.writes.base import Write
@@ -142,7 +142,9 @@ class Outputs:
         return self._output(key, key.rpartition("/")[2], writers, definition)
 
     def _table(self, session: SparkSession, key: str, url: str) -> Output | None:
-        commits = sorted((self._sandbox().local_path(url) / "_delta_log").glob(f"{'[0-9]' * 20}.json"))
+        commits = sorted(
+            (self._sandbox().local_path(url) / format_named(DELTA).log_folder).glob(f"{'[0-9]' * 20}.json")
+        )
         if not commits:
             # The script has dropped it again.
             return None

@@ -17,6 +17,9 @@ def rows_text(
     undone: what is taken out of the `commits`; None for all of them.
     returning: the `AddFile` actions of the files that come back. They may include some that the table has.
     """
+    # Such a commit may add files that the table has already, as one that computes statistics does.
+    if any(each.added and not each.changes_rows and each.operation != "OPTIMIZE" for each in commits.values()):
+        return ""
     try:
         undone = subtract(commits, commits.keys()) if undone is None else undone
     except Inseparable:

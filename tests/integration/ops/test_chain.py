@@ -4,6 +4,7 @@ import html
 import json
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import dagster as dg
 import psutil
@@ -21,6 +22,7 @@ from ops.routes.lag_routes import lag_routes
 from pipelines.metastore.embedded import deploy, execute, set_desired_state
 from pipelines.metastore.registry import RUNNING, DriverRow
 from pipelines.metastore.statement import describe_pipeline
+from pipelines.reads.backlog import BacklogReader
 from tests.integration.ops.test_lag import on_spark, stopped
 from tests.support.batches import batch_row
 from tests.support.ops.dagster_world import instance
@@ -160,6 +162,35 @@ def test_a_slow_pipeline_counts_only_past_its_limits_and_its_trigger(lake):
     assert ("ok", "Running", "caught up") == lake.shown()
 
 
+def test_a_query_that_keeps_up_with_old_event_times_is_not_behind(lake):
+    lake.order(age_s=HOUR_S)
+    lake.writes("bronze", age_s=2)
+    assert ["ok", "ok"] == [lake.shown(layer)[0] for layer in ("bronze", "gold")]
+    for _ in range(3):
+        lake.order(age_s=HOUR_S)
+    assert "Running, behind bronze" == lake.shown()[1]
+
+
+def test_a_querys_own_older_input_is_not_blamed_on_another(lake):
+    lake.writes("silver", age_s=HOUR_S)
+    lake.writes("bronze", age_s=60)
+    lake.stop("silver")
+    assert ("1 h 0 min (about 3 records)", 1) == (lake.shown()[2], lake.verdict().delay.seconds // 60)
+
+
+def test_a_failed_measurement_upstream_is_unknown(lake, monkeypatch):
+    measure = BacklogReader.backlogs
+
+    def failing(reader, row, reports):
+        if row.name == lake.name("bronze"):
+            raise TimeoutError
+        return measure(reader, row, reports)
+
+    monkeypatch.setattr(BacklogReader, "backlogs", failing)
+    lake.stop("bronze")
+    assert ("warning", "Running, may be behind bronze", "unknown, at bronze.q") == lake.shown()
+
+
 def test_the_slowest_hop_of_a_diamond_is_named_with_the_oldest_input_and_a_cycle_ends(lake):
     lake.add("other", lake.table("bronze"), lake.table("joined"))
     lake.add("joined", lake.table("silver"), lake.table("other"))
@@ -195,15 +226,19 @@ def test_an_unknown_lag_upstream_is_never_caught_up(lake):
     assert ("warning", "Running, may be behind silver", "unknown, at silver.q") == lake.shown()
 
 
-def test_a_scheduled_script_is_behind_only_after_a_missed_tick(lake):
+def test_a_scheduled_script_is_behind_only_after_a_missed_tick(lake, monkeypatch):
     lake.order(age_s=HOUR_S)
     lake.stop("bronze", "finished")
     assert "has finished, and has no schedule" in lake.verdict().cause
     daily = {"cron": f"0 {(time.gmtime().tm_hour + 12) % 24} * * *", "timezone": "UTC"}
     execute(describe_pipeline(lake.name("bronze"), [], daily, starts=False), lake.settings)
     assert ("ok", "Running", "caught up") == lake.shown()
+    # The ticks before it got its schedule do not count.
     with lake.registry.engine.begin() as connection:
         connection.execute(update(DriverRow).filter_by(state="finished").values(heartbeat_at=time.time() - 25 * HOUR_S))
-    assert "has missed a tick of its schedule" in lake.verdict().cause
+    assert "ok" == lake.shown()[0]
+    with monkeypatch.context() as later:
+        later.setattr("ops.observability.stalls.time", SimpleNamespace(time=lambda: time.time() + 13 * HOUR_S))
+        assert "has missed a tick of its schedule" in lake.verdict().cause
     lake.run("bronze")
     assert ["ok", "ok"] == [lake.shown(layer)[0] for layer in ("bronze", "gold")]

@@ -19,6 +19,7 @@ from pipelines.metastore.revisions import GitCommit, revisions_of, with_git, wit
         ("https://git.example.com/shop/jobs.git?token=s3cret", ""),
         ("https://ci:pass/word@git.example.com/jobs", ""),
         ("https://git.example.com/a)[b](c", ""),
+        ("git@example.com-work:shop/jobs.git", ""),
         ("work:shop/jobs.git", ""),
         ("/srv/jobs.git", ""),
         ("", ""),
@@ -41,7 +42,9 @@ def test_a_checkout_is_modified_by_code_but_not_by_the_files_that_its_jobs_write
     assert commit_of(job) is None
     git("add", ".")
     git("commit", "-m", "first")
-    (tmp_path / "rows.parquet").touch()
+    (tmp_path / ".rollforward").mkdir()
+    for name in ("rows.parquet", ".rollforward/unpacked.py"):
+        (tmp_path / name).touch()
     assert GitCommit(git("rev-parse", "HEAD")) == commit_of(job)
     assert commit_of(ignored) is None
     assert commit_of(job, [tmp_path / "rows.parquet"]).is_modified

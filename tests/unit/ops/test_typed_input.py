@@ -35,6 +35,11 @@ def test_a_printed_time_is_accepted_by_the_command_dagster_and_http(printed):
     assert [AT_S * 1000] * 3 == [past.time_ms(printed), given_time_ms("at", printed), over_http]
 
 
+def test_a_time_before_the_first_year_is_rejected_over_http():
+    with pytest.raises(ValueError, match="outside the years"):
+        TypeAdapter(_Time).validate_python("0001-01-01T00:00+05:00")
+
+
 def test_a_table_in_the_manifest_may_have_commas_and_spaces(tmp_path):
     (tmp_path / "a.py").touch()
     tables = 'writes = {q = ["/lake/a,b", "/lake/c "]}\nreads = {"x=y" = ["/lake/day=1"]}'
