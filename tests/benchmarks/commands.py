@@ -31,6 +31,7 @@ from tests.support.sinks import DELTA
 from tests.support.waiting import await_
 
 LATENCY_ORDERS, MORE_ORDERS = 14, 100_000
+SUBMIT, LAUNCHER = "org.apache.spark.deploy.SparkSubmit", "org.apache.spark.launcher.Main"
 PREVIEW = ("deploy", "bronze.py", "-p", "bronze", "--replace", "--preview", "--downstream", "--call", "gold.revenue")
 SQL = f"""CREATE STREAM orders (shop STRING, cents BIGINT) WITH (kafka_topic='{TOPIC}', value_format='json');
 CREATE TABLE totals AS SELECT shop, SUM(cents) AS cents FROM orders WHERE cents > {{least}} GROUP BY shop;"""
@@ -46,10 +47,9 @@ def timed(step):
         while not ended.wait(1):
             for pid in set(psutil.pids()) - seen - jvms:
                 with suppress(psutil.Error):
-                    if (
-                        psutil.Process(pid).name() == "java"
-                        and "org.apache.spark.deploy.SparkSubmit" in psutil.Process(pid).cmdline()
-                    ):
+                    # That script first runs a small JVM, which builds the command.
+                    program, *words = psutil.Process(pid).cmdline() or [""]
+                    if program.endswith("java") and SUBMIT in words and LAUNCHER not in words:
                         jvms.add(pid)
 
     def cpu_s():
