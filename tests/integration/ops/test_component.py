@@ -196,9 +196,10 @@ def test_a_sensor_evaluates_the_checks_without_runs(service, project, nobody, mo
     assert 3 == shown_check(own.instance, dg.AssetKey(["live", "daily"]), "lag").metadata["figure"].value
     assert ({}, []) == (next_round(), own.instance.get_runs())
     own.load(nobody)
-    assert [dict.fromkeys(CHECKS, False), {}] == [next_round(), next_round()]
+    passing = [name for name, passed in usual.items() if passed]
+    assert [dict.fromkeys(passing, False), {}] == [next_round(), next_round()]
     own.load(service.url)
-    assert usual == next_round()
+    assert dict.fromkeys(passing, True) == next_round()
 
 
 def test_it_prunes_its_own_routine_history_and_nothing_else(service, project, monkeypatch):
