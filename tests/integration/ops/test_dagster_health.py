@@ -49,4 +49,6 @@ def test_a_pipeline_that_cannot_be_verified_does_not_stop_verification_of_the_ot
     monkeypatch.setattr(verification, "verify_pipeline", failing)
     success, found = run(repository, "verify_sample", instance)
     assert not success
-    assert {("c", "verification"): (False, "Nothing was verified: no store of the engine has a committed batch.")} == found
+    assert {
+        ("c", "verification"): (False, "Nothing was verified: no store of the engine has a committed batch.")
+    } == found
