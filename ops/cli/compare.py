@@ -20,6 +20,13 @@ _CAUTION = (
 )
 
 
+def begin_comparison(ctx: typer.Context) -> None:
+    """Make a stop signal clean up as Ctrl-C does, and make an error exit as "not compared"."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    ctx.obj["error_code"] = NOT_COMPARED_CODE
+
+
 def register(app: typer.Typer) -> None:
     """Add the `compare` command to the CLI."""
     app.command(
@@ -99,9 +106,7 @@ def compare(
         raise typer.BadParameter("--to must be after --from")
     given = deploy_script.request_of("compare", file, arguments, env, require, start_from, deterministic)
     request = launch_line.launched(given, ctx, file, module)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
-    ctx.obj["error_code"] = NOT_COMPARED_CODE
+    begin_comparison(ctx)
     note(_CAUTION)
     settings = with_spark(configured())
     with progress("Comparing") as on_progress:

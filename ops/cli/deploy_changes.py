@@ -42,7 +42,7 @@ DryRun = Annotated[
     bool,
     typer.Option(
         "--dry-run",
-        help="Show where each query would run, what --replace would do to it, and the new topics. Store nothing; the script's top still runs.",
+        help="Show where each query would run, what --replace would do to it, and the new topics. Store nothing. The script's own code still runs.",
     ),
 ]
 

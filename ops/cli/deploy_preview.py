@@ -1,11 +1,10 @@
 """The options and the report of `deploy --preview`."""
 
-import signal
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ops.cli.compare import DIFFERENT_CODE, NOT_COMPARED_CODE
+from ops.cli.compare import DIFFERENT_CODE, NOT_COMPARED_CODE, begin_comparison
 from ops.cli.context import settings_of_here
 from ops.cli.past import time_ms
 from ops.machine.registry import registry_of
@@ -52,9 +51,7 @@ def preview(
     from pipelines.compare.verdict import DIFFERENT, SAME
 
     options = Options(time_ms(since), downstream, tuple(calls or ()))
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
-    ctx.obj["error_code"] = NOT_COMPARED_CODE
+    begin_comparison(ctx)
     settings = settings_of_here()
     with registry_of(settings) as registry, progress("Previewing") as on_progress:
         report = preview_script(request, options, settings, registry, on_progress, has_samples=True)

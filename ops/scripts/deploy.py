@@ -278,7 +278,7 @@ def _result(child: Child, request: Request) -> Inspection:
     except ChildEnded as ended:
         if ended.was_terminated:
             raise Unavailable("the check of the script was interrupted", hint="repeat the command") from None
-        message = "the script ended its process before it waits for its queries"
+        message = "the script ended its process without waiting for its queries"
         raise InvalidInput(message, file=request.script, exit_code=ended.exit_code) from None
 
 
