@@ -138,7 +138,7 @@ def test_a_mistake_is_named_without_its_value(deploy, line, error):
     ("field", "words", "entry"),
     [
         ('module = "shop.main"', "-m shop.main", "shop.main"),
-        ('console_script = "rollforward"', "rollforward", "ops.cli.main:app"),
+        ('console_script = "rollforward"', "rollforward", "ops.cli.entry:main"),
     ],
 )
 def test_a_manifest_makes_the_request_of_the_command_line(deploy, tmp_path, field, words, entry):
