@@ -39,7 +39,7 @@ _LEFT_OUT = {
     "ambiguous": ("key", "whose last row is ambiguous (see the driver's log)"),
     "null_keys": ("row", "with a null in the key"),
 }
-_NOT_PLAIN = "query is not a plain aggregation; add --all, or name it with --query"
+_NOT_PLAIN = "by default this pipeline backfills only its single-stage aggregations of one stream; add --all, or name it with --query"
 _LEFT_OLDER = "the sink may now hold older rows than before; the query's next backfill repairs them"
 
 

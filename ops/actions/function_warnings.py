@@ -23,6 +23,6 @@ def function_warnings(registry: Registry, pipeline: str, replacement: Script | N
         if found is not None and found.stops_backfills:
             warnings.append(
                 f"backfills of {query.name} are rejected, and a rewind needs --allow-repeats, "
-                f"because its function {found.reason}; {found.hint or 'change it'}"
+                f"because its foreachBatch function {found.reason}; {found.hint or 'change it'}"
             )
     return warnings

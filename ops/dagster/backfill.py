@@ -189,7 +189,11 @@ def check_fields(done: BackfillResult) -> dict[str, Any]:
     counts = done.counts
     differs = done.corrected or counts.get("state")
     if not done.compares_rows:
-        rows = "A dry run only counts the rows" if done.dry_run else "The rows were sent to the query's function"
+        rows = (
+            "A dry run only counts the rows"
+            if done.dry_run
+            else "The rows were sent to the query's foreachBatch function"
+        )
         doubt = f"{rows}, so how many differ is unknown. Only open state was compared."
     else:
         doubt = "" if differs or counts.get("equal") or counts.get("expired") else "The range has no rows to compare."

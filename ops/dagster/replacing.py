@@ -45,8 +45,8 @@ class ReplaceConfig(dg.Config):
     downstream: bool = Field(default=False, description="Also compare the queries that stream from its Delta tables.")
     call: list[str] = Field(
         default=[],
-        description="The queries whose functions the comparison may call, each as [PIPELINE.]QUERY. What they do through "
-        "Python's own clients really happens.",
+        description="The queries whose foreachBatch functions the comparison may call, each as [PIPELINE.]QUERY. "
+        "What they do through Python's own clients really happens.",
     )
     since: str = Field(
         default="", description=f"Compare from the last restore point before this time, as in {AN_EXAMPLE}."

@@ -45,7 +45,8 @@ class RevertConfig(ConfirmedConfig):
 
     to: int = Field(default=0, description="A revision that the job asset lists. 0 for the previous one.")
     keep_undelivered: bool = Field(
-        default=False, description="Go ahead even if a script cannot compute its undelivered rows again."
+        default=False,
+        description="Go ahead even if a script cannot recompute the rows that its sink has not received.",
     )
     allow_differences: list[str] = Field(
         default=[], description="Accept that these queries get back an aggregate or a join column without its history."
@@ -68,7 +69,8 @@ class RewindConfig(ConfirmedConfig):
     downstream: bool = Field(default=False, description="Also rewind the queries that stream from its Delta tables.")
     writes: list[str] = Field(
         default=[],
-        description="Restore these tables of functions, each as [PIPELINE.]QUERY=TABLE[,TABLE]. You make the promise of --writes.",
+        description="Restore these tables of foreachBatch functions, each as [PIPELINE.]QUERY=TABLE[,TABLE]. "
+        "You make the promise of --writes.",
     )
     allow_lost_edits: list[str] = Field(
         default=[], description="Also undo the DELETEs and UPDATEs of others in the tables of these queries."

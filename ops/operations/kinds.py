@@ -178,7 +178,7 @@ class RewindIn(OperationIn):
     allow_differences: list[str] = Field([], description="Queries that may lose rows, each as `[PIPELINE.]QUERY`.")
     downstream: bool = Field(False, description="Also rewind the queries that stream from its Delta tables.")
     writes: list[str] = Field(
-        [], description="Tables of functions to restore, each as `[PIPELINE.]QUERY=TABLE[,TABLE]`."
+        [], description="Tables of foreachBatch functions to restore, each as `[PIPELINE.]QUERY=TABLE[,TABLE]`."
     )
     allow_lost_edits: list[str] = Field([], description="Queries whose tables may lose the edits of others.")
     dry_run: bool = False

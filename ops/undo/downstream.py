@@ -24,7 +24,8 @@ from statestore.snapshots.points import PointEntry
 _SEVERAL = "it has a watermark, and the sources of {} get the replay at different times"
 _LIMITED = "it has a watermark, and the maxOffsetsPerTrigger of {} can put the replay of its partitions out of order"
 _FUNCTION = (
-    "it has a watermark, and the function of {} may write one large batch in several commits that overlap in time"
+    "it has a watermark, and the foreachBatch function of {} may write one large batch in several commits "
+    "that overlap in time"
 )
 
 

@@ -123,18 +123,20 @@ def _of_targets(
     if not record.declared.sink.is_batch_function or outlook.effect in (None, Effect.RESENT):
         return outlook
     if others := [each for each in undeclared if not is_declarable(each)]:
-        obstacle = f"its function writes to {', '.join(others)}, which {WRITES} cannot declare"
+        obstacle = f"its foreachBatch function writes to {', '.join(others)}, which {WRITES} cannot declare"
         return Outlook(obstacle=obstacle) if record.declared_tables else outlook
     if undeclared:
         tables = (*record.declared_tables, *undeclared)
         promised = _of_script(settings, rows, found, replace(record, declared_tables=tables, outputs=tables))
         if promised.effect is None and not record.declared_tables:
             return outlook
-        need = {writes_option(record.name, tables): f"its function writes {', '.join(undeclared)}"}
+        need = {writes_option(record.name, tables): f"its foreachBatch function writes {', '.join(undeclared)}"}
         outlook = replace(promised, needs={**need, **promised.needs})
     commands = [target for target, _ in targets.seen if is_unknown_command(target)]
     if commands and outlook.effect is Effect.REMOVED:
-        return replace(outlook, needs={**outlook.needs, REPEATS: f"its function runs the {', the '.join(commands)}"})
+        return replace(
+            outlook, needs={**outlook.needs, REPEATS: f"its foreachBatch function runs the {', the '.join(commands)}"}
+        )
     return outlook
 
 
@@ -150,7 +152,13 @@ def _of_script(
         stages, unsafe = [each for each in found.stages if each.query == name], found.unsafe_functions.get(name)
         sink = plain_sink_plan(found.script, record, stages, is_safe=not unsafe)
         return _outlook(
-            settings, rows, name, record.topic, verdict, sink, f"its function {unsafe}" if unsafe else _STAY
+            settings,
+            rows,
+            name,
+            record.topic,
+            verdict,
+            sink,
+            f"its foreachBatch function {unsafe}" if unsafe else _STAY,
         )
     if verdict.sink_obstacle:
         return Outlook(obstacle=verdict.sink_obstacle)

@@ -110,7 +110,7 @@ def _oldest_accepted(query: RewindableQuery) -> tuple[PointEntry, str]:
     if query.row.script is not None and _removes_rows(query, query.read(points[-1])):
         targets = Targets(query.record.declared_tables, query.record.seen_targets)
         if others := [each for each in targets.undeclared if not is_declarable(each)]:
-            raise InvalidInput(f"its function has written to {', '.join(others)}", query=query.name)
+            raise InvalidInput(f"its foreachBatch function has written to {', '.join(others)}", query=query.name)
         if (verdict := query.record.verdict) is not None and verdict.sink_obstacle:
             raise InvalidInput(verdict.sink_obstacle, query=query.name)
         rows = definitions_with(query.registry, query.row)

@@ -148,7 +148,7 @@ class GuardedCallback:
             batch, undone = self._call(frame, call)
             if undone:
                 log.warning(
-                    "the rows of a skipped append changed before the function returned; calling it again",
+                    "the rows of a skipped append changed before the foreachBatch function returned; calling it again",
                     query=self.owner,
                     batch=batch_id,
                     targets=without_secrets(", ".join(undone)),

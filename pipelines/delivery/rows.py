@@ -120,7 +120,7 @@ def _require_columns(found: pa.Schema, wanted: pa.Schema) -> None:
     has_names = found.names == list(map(escaped_name, wanted.names)) or len(set(found.names)) < len(found)
     if not has_names or list(map(all_nullable, found.types)) != wanted.types:
         raise InvalidConfig(
-            "the undelivered rows have other columns than the query has now",
+            "the rows that the sink has not received have other columns than the query has now",
             rows=", ".join(f"{field.name} {field.type}" for field in found),
             hint="restore the script's variables and configuration files; or, to compute the rows again, "
             "deploy the script with --replace",

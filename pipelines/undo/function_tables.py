@@ -54,7 +54,7 @@ from statestore.errors import InvalidInput
 from statestore.snapshots.points import RestorePoint
 
 RESTORED = "its declared tables are restored"
-_UNFOLLOWED = "the writes of its function since that point are not all on record"
+_UNFOLLOWED = "the writes of its foreachBatch function since that point are not all on record"
 
 
 def with_promised(found: FoundQuery, promised: Sequence[str]) -> FoundQuery:
@@ -110,7 +110,7 @@ def declared_since(body: PipelineBody, record: QueryRecord, point: RestorePoint)
             hint = f"add {writes_option(record.name, [*declared, *undeclared])}"
         else:
             hint = f"add each Delta table to {WRITES} with `deploy --replace`"
-        message = "the function has written to a target that is not declared"
+        message = "the foreachBatch function has written to a target that is not declared"
         raise InvalidInput(message, query=record.name, targets=", ".join(undeclared), hint=hint)
     return declared
 
@@ -131,7 +131,7 @@ def check_tables(
     stamps = partial(_own_stamps, found, registry, body, point, scope.queries)
     marks = {each: _mark_of(found, point, each, stamps(each)) for each in declared}
     if not any(marks.values()):
-        warning = f"the point has no mark of {', '.join(declared)}, so nothing is restored"
+        warning = f"the restore point has no record of {', '.join(declared)}, so nothing is restored"
         return replace(unrestored, warnings=(warning, *unrestored.warnings))
     tables, checks, warnings = [], {}, [f"{WRITES} promises {PROMISE}", OUTSIDE_STREAMS]
     for location, mark in marks.items():
@@ -160,7 +160,7 @@ def with_unknown_commands(plan: SinkPlan, body: PipelineBody, point: RestorePoin
     if not (commands := unknown_commands_since(body, point.query, point.revision)):
         return plan
     warning = (
-        f"its function has run the {', the '.join(commands)}; "
+        f"its foreachBatch function has run the {', the '.join(commands)}; "
         "what that has written outside the declared tables stays, and the replay writes it a second time"
     )
     return replace(plan, warnings=(warning, *plan.warnings), has_unknown_writes=True)
@@ -182,7 +182,9 @@ def undeclared_since(
     if not (seen := [*targets.declared, *targets.undeclared]):
         return None
     if not all(map(is_declarable, seen)):
-        return Undeclared(seen, "only stamped commits to Delta and exactly-once appends to folders can be undone")
+        return Undeclared(
+            seen, "only Delta commits with Rollforward's metadata and exactly-once appends to folders can be undone"
+        )
     if not _is_followed(point):
         return Undeclared(seen, _UNFOLLOWED)
     rows = definitions_with(registry, found.row)

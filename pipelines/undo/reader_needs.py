@@ -22,7 +22,10 @@ def downstream_needs(rows: Sequence[PipelineDefinition], locations: Iterable[str
         sink = plain_sink_plan(Script.from_json(row.script or {}), reader, (), is_safe=True)
         seen = Targets(reader.declared_tables, reader.seen_targets).undeclared
         if seen and all(map(is_declarable, seen)) and (reader.declared_tables or sink.needs_allow_repeats):
-            yield writes_option(each.name, [*reader.declared_tables, *seen]), "that function has undeclared tables"
+            yield (
+                writes_option(each.name, [*reader.declared_tables, *seen]),
+                "that query's foreachBatch function has undeclared tables",
+            )
         elif not (reader.declared_tables or reader.verdict is None or reader.verdict.can_remove_rows):
             if keeps_keys(reader, sink):
                 yield f"{DIFFERENCES} {each.name}", _MIRRORS

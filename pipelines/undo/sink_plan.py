@@ -16,7 +16,7 @@ _RESENT = "results are sent again, and replace the earlier ones with their keys"
 _REPEATED = "rows written after the point stay, and the replay writes them a second time"
 _MERGE = "a MERGE that only inserts, or that updates only for a newer time, ignores the corrected rows"
 _NEW_IDS = "the replay has new batch ids, so exactly-once appends, run_once and a MERGE that adds are all repeated"
-_UNMARKED = f"the point has no mark of this table, so its {_REPEATED}"
+_UNMARKED = f"the restore point has no record of this table, so its {_REPEATED}"
 
 
 class Effect(StrEnum):
@@ -155,7 +155,7 @@ def _unrestored_plan(
     """
     sink, kind = ref.text, format_named(ref.format)
     if ref.is_batch_function:
-        known = (f"the function is known to write to {', '.join(targets)}",) if targets else ()
+        known = (f"the foreachBatch function is known to write to {', '.join(targets)}",) if targets else ()
         if is_idempotent:
             return SinkPlan(Effect.RESENT, sink, _RESENT, (*known, _MERGE))
         return SinkPlan(Effect.REPEATED, sink, _REPEATED, (*known, _NEW_IDS, _MERGE))

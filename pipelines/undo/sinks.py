@@ -91,7 +91,7 @@ def check_sink(
     targets = list(dict.fromkeys(f"{kind} {target}" for kind, target, *_ in history.known_writes()["writes"]))
     unrestored = plain_sink_plan(deployed, record, stages, is_safe=objection is None, targets=targets)
     if objection is not None:
-        why = f"--idempotent does not count, because the function {objection.reason}"
+        why = f"--idempotent does not count, because the foreachBatch function {objection.reason}"
         why += f"; {objection.hint}" if objection.hint else ""
         unrestored = replace(unrestored, warnings=(why, *unrestored.warnings))
     if mark is None:

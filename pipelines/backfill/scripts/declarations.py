@@ -96,17 +96,19 @@ def require_declared(script: Script, queries: Sequence[QueryRecord]) -> list[str
 
 def _what_is_sent(query: str, plan: Mapping[str, Any]) -> str:
     if plan["method"] != FUNCTION:
-        return f"{query} cannot be backfilled, so --idempotent only lets a rewind send its function old rows again"
+        return f"{query} cannot be backfilled, so --idempotent only lets a rewind send its foreachBatch function old rows again"
     if key := ", ".join(plan.get("key", ())):
-        return f"a backfill of {query} sends its function only the last row of each key ({key}), and no earlier rows"
+        return f"a backfill of {query} sends its foreachBatch function only the last row of each key ({key}), and no earlier rows"
     if plan.get("sends_groups"):
         return (
-            f"a backfill of {query} sends its function each group's current row, so it must upsert by all grouping "
-            f"columns, also where one is null. To have that checked, declare its key with --idempotent {query}=KEY"
+            f"a backfill of {query} sends its foreachBatch function each group's current row, "
+            "so it must upsert by all grouping columns, also where one is null. "
+            f"To have that checked, declare its key with --idempotent {query}=KEY"
         )
     return (
-        f"a backfill of {query} sends its function old rows again, with many rows of a key in one call. The function "
-        "must pick the newest of them, which dropDuplicates does not, and must not replace a stored row by an older one. "
+        f"a backfill of {query} sends its foreachBatch function old rows again, with many rows of a key in one call. "
+        "The function must pick the newest of them, which dropDuplicates does not, "
+        "and must not replace a stored row by an older one. "
         f"It is safer to declare its key with --idempotent {query}=KEY"
     )
 

@@ -49,12 +49,16 @@ class Downstream:
 
     def check_function(self) -> None:
         """Before the first call of the query's function: raise `InvalidInput` unless it may rewrite rows."""
-        self._readers().require_none_protected("the query's function may rewrite the rows that it gets again")
+        self._readers().require_none_protected(
+            "the query's foreachBatch function may rewrite the rows that it gets again"
+        )
 
     def warnings(self, counts: Counts) -> tuple[str, ...]:
         """What a backfill with these counts means for each reader."""
         if isinstance(counts, SentCounts) and counts.sent:
-            return self._readers().warnings(f"In a backfill, the function of {self._query} may rewrite rows.")
+            return self._readers().warnings(
+                f"In a backfill, the foreachBatch function of {self._query} may rewrite rows."
+            )
         if not counts.removed:
             return ()
         return self._readers().warnings(rewrites(self._query, dry_run=self._request.dry_run))

@@ -58,7 +58,7 @@ class ErasedKeys:
 
     def _rejection(self, location: str, keys: EditedKeys) -> InvalidInput:
         return InvalidInput(
-            "someone else has removed rows from the function's table, and the backfill may bring them back",
+            "someone else has removed rows from the foreachBatch function's table, and the backfill may bring them back",
             table=location,
             removed_by=", ".join(map(str, keys.edits[:_EDITS_SHOWN])),
             hint=f"add {allow_flag(self._owner.name)}, which brings the removed rows back unless you first deploy a "

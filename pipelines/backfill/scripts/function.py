@@ -101,13 +101,14 @@ class BatchFunction:
             self._require_accepted()
             if not self._targets.withheld:
                 raise Unavailable(
-                    "the query's function failed", cause=error_text(before_conversion(error), self._secrets)
+                    "the query's foreachBatch function failed",
+                    cause=error_text(before_conversion(error), self._secrets),
                 ) from None
         self._require_accepted()
         for target, cause in outcomes.by_target().items():
             if cause and not self._targets.withheld:
                 shown = without_secrets(target, self._secrets)
-                raise Unavailable("the query's function caught a failed write", target=shown, cause=cause)
+                raise Unavailable("the query's foreachBatch function caught a failed write", target=shown, cause=cause)
 
     def _next_id(self) -> int:
         now_s = int(time.time()) - _FIRST_ID_S

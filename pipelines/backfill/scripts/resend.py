@@ -57,7 +57,7 @@ class Resend:
         for cut in cuts(live.topics, starts, ends, live.page, from_ms) if len(ends) > 1 else ():
             if cut.splits_tie:
                 raise InvalidInput(
-                    "several partitions have more records of one timestamp than fit in a call of the function",
+                    "several partitions have more records of one timestamp than fit in a call of the foreachBatch function",
                     timestamp_ms=int(cut.merge_times[0][0]),
                     hint=f"declare the upsert's key with `deploy --idempotent {live.stages[0].query}=KEY`",
                 )

@@ -148,7 +148,9 @@ def _weigh_input(query: str, tables: dict[str, TableResult]) -> None:
         return
     given = tables.pop(key)
     if written == {SAME} and given.verdict != SAME:
-        tables[key] = given.not_compared("the function writes the same through Spark, but does not get the same rows")
+        tables[key] = given.not_compared(
+            "the foreachBatch function writes the same through Spark, but does not get the same rows"
+        )
 
 
 def _python_files(trial: Trial) -> Iterator[str]:
@@ -248,5 +250,9 @@ def _query_result(member: Member, trial: Trial, tables: Sequence[TableResult]) -
         reason = f"its watermark changes from {change}, and no row of this input shows the effect"
         return replace(result, verdict=NOT_COMPARED, reason=reason)
     if uncalled and trial.is_changed and member.pipeline == trial.pipeline:
-        return replace(result, verdict=NOT_COMPARED, reason="its function gets the same rows, but may have changed")
+        return replace(
+            result,
+            verdict=NOT_COMPARED,
+            reason="its foreachBatch or foreach function gets the same rows, but may have changed",
+        )
     return result

@@ -41,7 +41,7 @@ class FailedWrites:
         log.warning("foreachBatch caught a failed write", query=self._query, batch=batch_id, target=shown, error=cause)
         self._warnings[target] = (
             f"query {self._query} cannot write to {shown}. "
-            f"Its function catches the error, so the batch is not retried: {cause}"
+            f"Its foreachBatch function catches the error, so the batch is not retried: {cause}"
         )
         if len(self._warnings) > _TARGETS_MAX:
             del self._warnings[next(iter(self._warnings))]

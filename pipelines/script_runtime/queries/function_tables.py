@@ -75,7 +75,7 @@ class Marks(NamedTuple):
     def of(self, identity: str) -> FunctionMark:
         """The mark for a restore point of the query with this id. Raises `Unavailable`."""
         if self.error:
-            raise Unavailable("a declared table cannot be marked", error=self.error)
+            raise Unavailable("cannot record the version or files of a table that --writes declares", error=self.error)
         return {"identity": identity, IS_FOLLOWED: True, "at_ms": self.at_ms, TABLES: list(self.tables)}
 
 

@@ -80,7 +80,9 @@ def discard_old_rows(row: PipelineDefinition, body: PipelineBody, settings: Sett
             if name in deployed_chains(row):
                 raise
             # If the script does start the query, it fails then.
-            log.warning("a removed query keeps its undelivered rows", query=name, reason=_reason(error))
+            log.warning(
+                "a removed query keeps the rows that its sink has not received", query=name, reason=_reason(error)
+            )
 
 
 def discard_rows_of_other_builds(
@@ -115,11 +117,11 @@ def _discard(chain: Sequence[DeployedStage], body: PipelineBody, build: QueryBui
             return
         try:
             roll_back(chain, logs, rewrite, settings)
-            log.info("the new version will compute the undelivered rows again", query=name)
+            log.info("the new version will recompute the rows that the sink has not received", query=name)
         except OutOfReach as error:
             if is_interrupted(logs):
                 raise OutOfReach(
-                    "an interrupted rollback of undelivered rows cannot be finished",
+                    "cannot finish an interrupted rollback of rows that the sink has not received",
                     query=name,
                     reason=_reason(error),
                     hint="if the snapshots were unreachable, start the pipeline again; otherwise process the input "
@@ -129,7 +131,9 @@ def _discard(chain: Sequence[DeployedStage], body: PipelineBody, build: QueryBui
                 raise _not_recomputable(name, error, "restore the script's variables and configuration") from error
             if "replacement" not in body or not body["replacement"]["keeps_undelivered"]:
                 raise _not_recomputable(name, error, "process the input again with `rollforward reset`") from error
-            log.warning("keeping the undelivered rows of the previous version", query=name, reason=_reason(error))
+            log.warning(
+                "keeping the previous version's rows that the sink has not received", query=name, reason=_reason(error)
+            )
 
 
 def _chains(

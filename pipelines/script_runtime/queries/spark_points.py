@@ -318,7 +318,10 @@ class SparkPoints:
             # A backfill since then is not in the marks, and must count as one after the point.
             sink, at_ms = marks.of(query_id), marks.at_ms
         elif self._tables.is_declared:
-            raise Unavailable("the function's tables were not marked after the batch", batch=last.batch)
+            raise Unavailable(
+                "the versions or files of the foreachBatch function's tables were not recorded after the batch",
+                batch=last.batch,
+            )
         else:
             sink = {"identity": query_id, IS_FOLLOWED: False, TABLES: []}
         topics = self._admin.describe(list(kafka_offsets(last.offsets)))

@@ -104,8 +104,8 @@ def fresh_notices(frame: DataFrame, writer: Writer, record: QueryRecord) -> tupl
     ]
     if is_callback(writer) or writer.format.lower() == "foreach":
         notices.append(
-            f"the batch ids of {name} begin at 0 again; if its function skips ids that it has seen, as with a txnAppId "
-            "of its own, change that too"
+            f"the batch ids of {name} begin at 0 again; if its foreachBatch or foreach function skips ids that it has "
+            "seen, as with a txnAppId of its own, change that too"
         )
     if writer.checkpoint_folder:
         notices.append(f"{name} leaves its old checkpoint as it is, and now uses the {record.state}")

@@ -270,7 +270,8 @@ class Planner:
                 raise InvalidInput(
                     "deploy has not seen this query, so it has not imported its state",
                     query=request.name,
-                    hint="start it before the script first waits, and deploy with --replace; or choose another --start-from",
+                    hint="start it before the script blocks in awaitTermination() or a sleep loop, "
+                    "and deploy with --replace; or choose another --start-from",
                 )
         first, *rest = (stage for stage, _ in compiled.stages)
         try:

@@ -15,7 +15,7 @@ WRITES, READS = "--writes", "--reads"
 # Each one is marked after every call.
 TABLES_MAX = 50
 PROMISE = (
-    "that the function writes only through Spark, keeps no other state, and gives the same tables "
+    "that the foreachBatch function writes only through Spark, keeps no other state, and gives the same tables "
     "whenever it runs and however its input is cut into batches"
 )
 
@@ -84,7 +84,7 @@ def writes_advice(query: str, targets: Targets) -> str:
     """What a rewind of a function needs; empty if it has written nothing undeclared."""
     if others := [each for each in targets.undeclared if not is_declarable(each)]:
         return (
-            f"A rewind cannot undo the function of {query}, because of writes to {', '.join(others)}. "
+            f"A rewind cannot undo the foreachBatch function of {query}, because of writes to {', '.join(others)}. "
             "Only Delta tables and appends to folders can be declared."
         )
     if not targets.undeclared:

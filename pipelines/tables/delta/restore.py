@@ -72,7 +72,7 @@ _NOTHING = "no rows had to be removed"
 _LOG_CLEANED = "Delta has deleted that part of its log (delta.logRetentionDuration)"
 _READABLE = "until VACUUM or the end of delta.deletedFileRetentionDuration"
 _PARTIAL = (
-    "its function has overwritten part of {} in version {}, and the replay merges its batches, "
+    "its foreachBatch function has overwritten part of {} in version {}, and the replay merges its batches, "
     "so rows can stay that a later batch had replaced; delete those after the replay"
 )
 _CREATED = (

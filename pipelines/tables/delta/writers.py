@@ -26,7 +26,7 @@ from pipelines.tables.owner import (
 
 _EDITS = ("DELETE", "UPDATE")
 _OTHER = "another writer has changed rows since then"
-_UNNAMED = "a commit names only its pipeline, which has a function that is not rewound, or two that write the table"
+_UNNAMED = "a commit names only its pipeline, which has a foreachBatch function that is not rewound, or two that write the table"
 _UNNAMED_HINT = "rewind all its functions; a write names its query if it is made through the batch's `sparkSession`"
 _NOT_REPLAYED = "a query that the replaying code lacks has appended rows since then, which would stay"
 _NOT_REPLAYED_HINT = f"keep that query in the code that replays, or {LATER_POINT}"

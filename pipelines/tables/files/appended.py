@@ -72,7 +72,8 @@ class AppendedFiles:
         self._require_replayed(mark)
         self._require_whole(self._since(mark), None)
         return Checked(
-            f"the files that the function has appended after the point move to {without_secrets(self._folder.url(REMOVED))}, "
+            "the files that the foreachBatch function has appended after the point "
+            f"move to {without_secrets(self._folder.url(REMOVED))}, "
             "where Spark can read them until snapshot_retention_s has passed"
         )
 
@@ -124,7 +125,7 @@ class AppendedFiles:
         files = [(each.staged, name) for each in records for name in each.files]
         for (_, name), exists in zip(files, in_parallel(is_there, files), strict=True):
             if not exists:
-                reason = "a file that the function has appended since then was deleted or rewritten"
+                reason = "a file that the foreachBatch function has appended since then was deleted or rewritten"
                 raise not_restorable(self._folder.url(), reason, file=name)
 
     def _since(self, mark: Mark) -> list[_Record]:

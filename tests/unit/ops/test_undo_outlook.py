@@ -66,7 +66,7 @@ def test_the_column_says_what_a_rewind_does_or_needs(record, cell, reason):
 def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
     assert "sends rows again" == outlook(function(), idempotent=("q",)).cell
     unsafe = outlook(function(), idempotent=("q",), unsafe={"q": "appends its rows"})
-    assert "needs --allow-repeats, because its function appends its rows" == unsafe.describe()
+    assert "needs --allow-repeats, because its foreachBatch function appends its rows" == unsafe.describe()
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_a_declared_function_gets_its_rows_again_unless_its_source_appends():
             (LAKE,),
             ("file:///b",),
             "needs --writes",
-            f"--writes q={LAKE},file:///b, because its function writes file:///b",
+            f"--writes q={LAKE},file:///b, because its foreachBatch function writes file:///b",
         ),
         ((LAKE,), ("jdbc sums",), "not possible", "jdbc sums, which --writes cannot declare"),
         ((LAKE,), ("unknown command Drop",), "needs --allow-repeats", "runs the unknown command Drop"),

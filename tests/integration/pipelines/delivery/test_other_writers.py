@@ -41,7 +41,12 @@ def test_a_function_is_declared_on_the_rewinds_line_and_the_rows_of_an_appender_
     insert(lake, 50)
     lake.session.sql(f"OPTIMIZE {lake.sql_name('rows')}")
     promise = f"save=file://{lake.path('rows')}"
-    rejected(lake, job, f"add --writes {promise}. --writes promises that the function writes only", before_revision=2)
+    rejected(
+        lake,
+        job,
+        f"add --writes {promise}. --writes promises that the foreachBatch function writes only",
+        before_revision=2,
+    )
 
     before, after = failpoints.SINK_RESTORE_POINTS
     kill_at(before, lambda: job.rewind(before_revision=2, writes=[promise]))

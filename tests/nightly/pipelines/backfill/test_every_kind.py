@@ -115,7 +115,8 @@ def test_the_command_backfills_the_other_queries_if_one_is_rejected_and_names_th
     command = ["backfill", "p", "--from", "2013-01-01", "--to", "2013-01-02"]
     done = CliRunner().invoke(app, command)
     assert (0, [("plain", {})]) == (done.exit_code, asked)
-    assert "Skipped joined: query is not a plain aggregation; add --all" in done.output
+    reason = "by default this pipeline backfills only its single-stage aggregations of one stream"
+    assert f"Skipped joined: {reason}; add --all" in done.output
     assert "deleted 4 rows without replacement" in done.stderr
     assert 2 == CliRunner().invoke(app, [*command, "--all", "--query", "plain"]).exit_code
     asked.clear()

@@ -133,7 +133,7 @@ def test_a_replacement_keeps_the_tasks_and_computes_a_rescaled_first_trigger_aga
     refused = rescale(world, 3, code=1)
     assert "previous version" in refused.stdout + refused.stderr
 
-    assert "will compute the undelivered rows again" in world.run_until_end().stderr
+    assert "will recompute the rows that the sink has not received" in world.run_until_end().stderr
     require_whole_trigger(world)
 
 

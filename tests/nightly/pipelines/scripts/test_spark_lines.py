@@ -64,7 +64,7 @@ def test_a_line_for_spark_3_on_kubernetes_deploys_with_what_to_decide(world):
     done = deploy(world, f"--packages {CONNECTOR} --idempotent Orders.EU=v --idempotent later {script} --name orders")
     assert f"{script} -- --name orders" in done.stderr
     assert f"add --conf {ANSI_OFF}" in done.stdout
-    assert "a backfill of orders_eu sends its function" in done.stdout
+    assert "a backfill of orders_eu sends its foreachBatch function" in done.stdout
     assert "the backfill of later is declared" in done.stdout
     (stage,) = chosen(world.registry.pipeline(world.name), "Orders.EU", None)
     for name in ("Orders.EU", f"{world.name}.Orders.EU"):

@@ -34,7 +34,7 @@ _ROUTES = StoreRoutes(
     },
     {NEWEST: largest, "evicted.*": rebuilt},
 )
-KEPT_ROWS = "keeping the undelivered rows of the previous version"
+KEPT_ROWS = "keeping the previous version's rows that the sink has not received"
 
 
 class Script(Workload):
