@@ -24,7 +24,6 @@ def dependencies(settings: Settings) -> Iterator[Finding]:
         with metastore(asking) as opened:
             if (damage := opened.refresh()) is not None:
                 yield error("metastore", damage.text, damage.hint)
+        yield from pipelines(settings, admin)
     except RollforwardError as raised:
         yield from_error("kafka", raised)
-    else:
-        yield from pipelines(settings, admin)

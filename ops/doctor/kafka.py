@@ -34,7 +34,7 @@ def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
     yield ok("kafka", f"reachable at {settings.bootstrap_servers}")
     if exists:
         yield _permissions("the metastore", {commands: _WRITE}, admin.authorized([commands]))
-        yield from _replicas("the metastore", [commands], admin)
+        yield from _replicas("the metastore", [commands], admin.brokers(), admin.replicas())
     if admin.authorized_on_group(READER_GROUP) == set():
         yield warning("kafka's log", f"it gets a denial for each lookup of the group {READER_GROUP}", _GRANT)
     broker = admin.broker_configs()
@@ -62,14 +62,16 @@ def cluster(settings: Settings, admin: Admin) -> Iterator[Finding]:
 def pipelines(settings: Settings, admin: Admin) -> Iterator[Finding]:
     """Check the topics, permissions and retention of every deployed pipeline."""
     with closing(Registry(settings.metastore)) as registry:
+        # Each of these lists all topics.
+        brokers, replicas = admin.brokers(), admin.replicas()
         for name in registry.pipeline_names():
             try:
                 stages = deployed_stages(registry.pipeline(name))
                 for stage in stages:
                     yield from _query(settings, registry, admin, stage)
                 globs = names.own_topic_globs(settings.service, name, (each.stage.name for each in stages))
-                yield from _replicas(name, globs, admin)
-                if others := Owners(settings, admin).others(name):
+                yield from _replicas(name, globs, brokers, replicas)
+                if others := Owners(settings, admin).others(name, replicas):
                     text = f"a pipeline of this name is also deployed in service {', '.join(others)}"
                     yield error(f"owner of {name}", f"{text}, and their state may mix", SHARED_HINT)
                 if stages:
@@ -80,9 +82,8 @@ def pipelines(settings: Settings, admin: Admin) -> Iterator[Finding]:
                 yield from_error(f"pipeline {name}", raised)
 
 
-def _replicas(what: str, globs: list[str], admin: Admin) -> Iterator[Finding]:
+def _replicas(what: str, globs: list[str], brokers: int, replicas: Mapping[str, int]) -> Iterator[Finding]:
     """Fail for the matching topics that one lost disk destroys, if the cluster has the brokers to prevent that."""
-    brokers, replicas = admin.brokers(), admin.replicas()
     single = sorted({topic for glob in globs for topic in fnmatch.filter(replicas, glob) if replicas[topic] == 1})
     if brokers > 1 and single:
         fix = f"give each partition {min(REPLICAS, brokers)} replicas with kafka-reassign-partitions.sh"

@@ -29,6 +29,7 @@ from typing import Any, NoReturn, Self
 from statestore.errors import RollforwardError
 from statestore.runtime import logs
 from statestore.runtime.clock import Deadline
+from statestore.runtime.imports import permanent_imports
 
 # Not `-m`, because a script takes over the module `__main__`.
 _MAIN = f"from {__name__} import main; main()"
@@ -233,11 +234,13 @@ def main() -> None:
     parent = _parent = _Parent(int(descriptor))
     stdin = os.dup(0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    try:
-        arguments = parent.connection.recv()
-    except EOFError:
-        return
-    worker: Worker = pkgutil.resolve_name(entry)(*arguments)
+    with permanent_imports():
+        try:
+            arguments = parent.connection.recv()
+        except EOFError:
+            return
+        worker_class = pkgutil.resolve_name(entry)
+    worker: Worker = worker_class(*arguments)
 
     def end_with_parent() -> None:
         os.read(stdin, 1)

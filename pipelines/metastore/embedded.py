@@ -1,7 +1,7 @@
 """Opens the metastore in the calling process for a single statement or read. It needs Kafka, but no API server."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from pipelines.metastore.validate import DESIRED, RUNNING, STOPPED, check
 from statestore.errors import Unavailable
 
 if TYPE_CHECKING:
+    from pipelines.metastore.reader import MetastoreReader
     from pipelines.metastore.service import Metastore, Outcome
 
 log = structlog.get_logger()
@@ -30,14 +31,18 @@ SHORT_TIMEOUT_S = 3.0
 @contextmanager
 def metastore(settings: Settings) -> Iterator[Metastore]:
     """Open a metastore, and close it on exit."""
-    # Imported late, so that the Kafka client is loaded only when the log is used.
+    # Imported late, because only a writer needs SQL's planner.
     from pipelines.metastore.service import Metastore
 
-    opened = Metastore(settings)
-    try:
+    with closing(Metastore(settings)) as opened:
         yield opened
-    finally:
-        opened.close()
+
+
+def _reader(settings: Settings) -> closing[MetastoreReader]:
+    # Imported late, so that the Kafka client is loaded only when the log is used.
+    from pipelines.metastore.reader import MetastoreReader
+
+    return closing(MetastoreReader(settings))
 
 
 def execute(statement: Statement, settings: Settings, key: str | None = None) -> Outcome:
@@ -149,7 +154,7 @@ def require_current(settings: Settings) -> None:
     """
     if not settings.bootstrap_servers:
         return
-    with metastore(settings) as opened:
+    with _reader(settings) as opened:
         fault = opened.refresh()
         if fault is not None:
             raise fault.error(opened.log.topic_name)
@@ -170,7 +175,7 @@ def refresh(settings: Settings) -> Fault | None:
     if not settings.bootstrap_servers:
         return None
     try:
-        with metastore(with_short_timeout(settings)) as opened:
+        with _reader(with_short_timeout(settings)) as opened:
             return opened.refresh()
     except Unavailable as error:
         log.warning("command log is unreachable; using the definitions in the local database", error=str(error))

@@ -1,6 +1,7 @@
 """Records which service has a pipeline name, because topics, groups, transactional ids and folders carry only that name.
 
 The record is the owner topic `<pipeline>-owned-by-<service>`. It stays empty, so a subscription by pattern gets no row
+from collections.abc import Collection
 from it, and the ACLs on the pipeline's prefix cover it.
 
 A deploy creates its owner topic, and then lists all topics until the list has it. Every broker learns of new topics in the
@@ -44,9 +45,9 @@ class Owners:
         self._service = settings.service
         self._admin = admin or ReplicatingAdmin(settings.kafka_config())
 
-    def others(self, pipeline: str) -> list[str]:
-        """The other services that have a pipeline of this name."""
-        topics = self._admin.topics()
+    def others(self, pipeline: str, topics: Collection[str] | None = None) -> list[str]:
+        """The other services that have a pipeline of this name. `topics` are all of the cluster's, if they are at hand."""
+        topics = self._admin.topics() if topics is None else topics
         recorded = names.recorded_owners(pipeline, topics)
         unrecorded = set() if self._service in recorded else self._in_logs(pipeline, topics, recorded)
         return sorted((recorded | unrecorded) - {self._service})

@@ -43,11 +43,10 @@ from pipelines.metastore import backup, signing, trust
 from pipelines.metastore.backup import Backup, RestoreEffect
 from pipelines.metastore.checkpoint import checkpoint_values
 from pipelines.metastore.command import CHECKPOINT, PIPELINE, Command, Head, Unreadable, decode, encode
-from pipelines.metastore.database import open_database, prepare, unavailable
+from pipelines.metastore.database import unavailable
 from pipelines.metastore.decide import decide
 from pipelines.metastore.degraded import Fault, Reason
 from pipelines.metastore.deploy import KafkaResources
-from pipelines.metastore.follower import Follower
 from pipelines.metastore.log import VALUE_BYTES_MAX, CommandLog
 from pipelines.metastore.membership import (
     IDENTITY,
@@ -58,10 +57,10 @@ from pipelines.metastore.membership import (
     is_member,
     is_stranger,
     not_a_member,
-    require_member,
 )
 from pipelines.metastore.pipeline_body import PipelineBody
-from pipelines.metastore.projection import Position, Projection, Snapshot
+from pipelines.metastore.projection import Position, Snapshot
+from pipelines.metastore.reader import MetastoreReader
 from pipelines.metastore.replay import Replay
 from pipelines.metastore.rows import Applied, Definition
 from pipelines.metastore.source_schemas import completed
@@ -124,33 +123,17 @@ class _OutcomeUnknown(Exception):
     """The commit was sent but not acknowledged. Its outcome is known only after the next `init`."""
 
 
-class Metastore:
+class Metastore(MetastoreReader):
     """Reads and writes one service's definitions. Call `close` when done. Thread-safe: writes are serialized."""
 
     def __init__(
         self, settings: Settings, engine: Engine | None = None, *, resources: ExternalResources | None = None
     ) -> None:
-        config = settings.kafka_config()
+        super().__init__(settings, engine)
         self._settings = settings
-        self.service = settings.service
-        self._own_engine = engine is None
-        self._engine = engine or open_database(settings.metastore)
-        self.log = CommandLog(config, settings.service, replication=settings.replication_factor)
-        self._authenticator = trust.Authenticator(self._engine, settings.variables_key)
-        self.projection = Projection(self._engine, settings.service, self._authenticator.after_write)
-        self._follower = Follower(self.log, self.projection)
         self._resources = resources or KafkaResources(settings)
         self._writing = threading.Lock()
         self._timeout_s = settings.request_timeout_s
-
-    def close(self) -> None:
-        """Close the database connections, unless the caller supplied the engine."""
-        if self._own_engine:
-            self._engine.dispose()
-
-    def prepare(self) -> None:
-        """Recreate the tables, in case the database has come back without them."""
-        prepare(self._engine)
 
     @contextmanager
     def _write_lock(self) -> Iterator[None]:
@@ -164,21 +147,11 @@ class Metastore:
 
     # Reading.
 
-    def refresh(self) -> Fault | None:
-        """Catch up with the log. Returns its fault, if it has one. Raises `Unavailable` if Kafka is unreachable."""
-        fault = self._follower.catch_up()
-        self._authenticator.catch_up()
-        return fault
-
     def restore(self) -> Fault | None:
         """At startup: create the command topic if the service is new, and apply the whole log."""
         if not self._follower.knows and self.log.topic() is None:
             trust.accept(self._engine, self.log.create().topic_id, Grant.CREATED, ())
         return self.refresh()
-
-    def require_member(self) -> None:
-        """Raise `NotAMember` if this machine is a stranger to the service, as far as its database has read the log."""
-        require_member(self._engine)
 
     def _require_member_now(self) -> None:
         """Before fencing other writers: read the log unless this machine is known to be a member."""

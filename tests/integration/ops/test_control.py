@@ -40,6 +40,7 @@ from pipelines.metastore import embedded
 from pipelines.metastore.agents import AssignmentRow
 from pipelines.metastore.command import PIPELINE, put
 from pipelines.metastore.foreground_marker import foreground_marker
+from pipelines.metastore.reader import MetastoreReader
 from pipelines.metastore.registry import RUNNING, STOPPED, DriverRow, PipelineDefinition, Registry
 from pipelines.metrics.endpoint import Endpoint
 from pipelines.reads import as_of as past
@@ -256,12 +257,12 @@ def test_down_marks_every_pipeline_if_the_broker_is_the_stacks(
 
 
 def test_destructive_commands_do_not_rely_on_cached_state(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    def away(_: object) -> None:
+    def away(*_: object) -> None:
         raise Unavailable("kafka does not answer")
 
     world.deploy("sales")
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", "127.0.0.1:1")
-    monkeypatch.setattr(embedded, "metastore", away)
+    monkeypatch.setattr(MetastoreReader, "__init__", away)
     settings = settings_now()
     assert embedded.refresh(settings) is None
     raises(lambda: require_stopped(settings, world.registry, "sales"), Unavailable, "does not answer")
@@ -275,13 +276,13 @@ def test_stop_waits_for_a_slow_broker_but_down_and_a_redundant_start_use_a_short
 ) -> None:
     waited: list[float] = []
 
-    def slow(settings: Settings) -> None:
+    def slow(_reader: MetastoreReader, settings: Settings, *_: object) -> None:
         waited.append(settings.request_timeout_s)
         raise Unavailable("kafka does not answer")
 
     world.deploy("sales")
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", "127.0.0.1:1")
-    monkeypatch.setattr(embedded, "metastore", slow)
+    monkeypatch.setattr(MetastoreReader, "__init__", slow)
     settings = settings_now()
     look_s, whole_s = embedded.SHORT_TIMEOUT_S, settings.request_timeout_s
     for quickly in (False, True):
@@ -298,14 +299,14 @@ def test_stop_waits_for_a_slow_broker_but_down_and_a_redundant_start_use_a_short
 def test_down_warns_of_a_possible_restart_only_for_pipelines_that_were_running(
     world: World, living_driver: psutil.Process, monkeypatch: pytest.MonkeyPatch, is_up: bool, told: list[str]
 ) -> None:
-    def away(_: object) -> None:
+    def away(*_: object) -> None:
         raise Unavailable("kafka does not answer")
 
     world.deploy("sales")
     if is_up:
         world.driver_row("sales", living_driver)
     monkeypatch.setenv("ROLLFORWARD_BOOTSTRAP_SERVERS", "127.0.0.1:1")
-    monkeypatch.setattr(embedded, "metastore", away)
+    monkeypatch.setattr(MetastoreReader, "__init__", away)
     texts: list[str] = []
     stopped = stop_pipelines(settings_now(), lambda _name, detail: texts.append(detail))
     assert told == [text[:44] for text in texts if "may still" in text]

@@ -122,6 +122,7 @@ def test_help_loads_neither_spark_nor_kafka_nor_sql() -> None:
 
 def test_status_and_the_commands_for_scripts_do_not_load_the_sql_parser() -> None:
     modules = "ops.observability.details, ops.observability.chain, ops.rescaling.advice, ops.drivers.control"
+    modules += ", pipelines.metastore.reader"
     code = f"import sys, {modules}; print('sqlglot' in sys.modules)"
     assert "False\n" == subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
 
