@@ -50,9 +50,10 @@ def acls(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Print the kafka-acls.sh commands that grant the minimum permissions that pipelines need.
+    """Print the kafka-acls.sh commands that grant the permissions that pipelines need.
 
-    It fails if someone else's topic has a pipeline's prefix. The printed commands check that again as the administrator.
+    They include Delete on every topic with a pipeline's prefix.
+    So it fails if someone else's topic has that prefix. The printed commands check that again as the administrator.
     """
     from ops.actions.access import PrefixCheck, accesses
     from pipelines.config import names

@@ -29,7 +29,10 @@ def backfill(
     until: Annotated[str, typer.Option("--to", metavar="TIME", help="End, exclusive.")],
     query: Annotated[
         str | None,
-        typer.Option("--query", help="Backfill only this query. Default: the plain aggregations if any, else --all."),
+        typer.Option(
+            "--query",
+            help="Backfill only this query. Default: SQL's single-stage aggregations of one stream if any, else --all.",
+        ),
     ] = None,
     every: Annotated[bool, typer.Option("--all", help="Backfill every query that needs no --into.")] = False,
     dry_run: Annotated[

@@ -20,7 +20,7 @@ KeepUndelivered = Annotated[
     bool,
     typer.Option(
         "--keep-undelivered",
-        help="Replace a script even if it cannot compute its undelivered rows again. The sink gets them as they are.",
+        help="Replace a script even if it cannot recompute the rows that its sink has not received. The sink gets them as they are.",
     ),
 ]
 StartFresh = Annotated[

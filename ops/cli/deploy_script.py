@@ -257,7 +257,7 @@ def deploy(
     for notice in done.notices if verbose else merged(done.notices):
         say(f"Notice: {notice}.")
     if not verbose and (names := ", ".join(name for name, plan in plans.items() if "--idempotent" in plan.hint)):
-        say(f"If the function of {names} upserts, --idempotent QUERY=KEY lets backfills call it.")
+        say(f"If the foreachBatch function of {names} upserts, --idempotent QUERY=KEY lets backfills call it.")
     schedule.show_schedule(scheduled, warnings)
     if dagster:
         say(f"Dagster {dagster}")

@@ -61,7 +61,7 @@ def recover(
 
     To undo a bad deploy, use `rewind`. Here, --at and --to-batch take a stopped pipeline's state and offsets to exactly
     that batch, and remove no rows. SQL tables are corrected. Streams and scripts write the later rows again. The
-    table of a plain aggregation or projection is corrected only as the pipeline catches up. The command shows these
+    table of a single-stage aggregation or projection is corrected only as the pipeline catches up. The command shows these
     effects first, and asks for confirmation.
     """
     require_one(to_batch, at)

@@ -23,7 +23,9 @@ def revert(
     ] = None,
     keep_undelivered: deploy_changes.KeepUndelivered = False,
     allow_differences: deploy_changes.AllowDifferences = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the revert and show it. Change nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check the revert and show it. A script's own code still runs.")
+    ] = False,
     json: Json = False,
 ) -> None:
     """Give a pipeline the code and launch line of its previous revision.

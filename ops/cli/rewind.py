@@ -50,7 +50,9 @@ def rewind(
     abandon: Annotated[
         bool, typer.Option("--abandon", help="Release a pipeline whose rewind cannot be finished.")
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the plan and change nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show the plan. A script's own code still runs.")
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     json: Json = False,
     queries: Annotated[

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 CRON_HELP = "When to backfill, as a cron expression: '0 2 * * *' is 02:00 every day."
 LOOKBACK_HELP = "How far back each backfill recomputes: 6h, 3d or 2w."
 TIMEZONE_HELP = "IANA time zone of the cron expression. Default: UTC."
-QUERY_HELP = "Backfill only this query; repeat for several. Default: the plain aggregations if any, else all."
+QUERY_HELP = "Backfill only this query; repeat for several. Default: SQL's single-stage aggregations of one stream if any, else all."
 CURRENT_TABLES_HELP = "Let backfills join with today's rows of a table whose history is gone."
 ALLOW_DIFFERENCES_HELP = (
     "Go on although this query may end with other rows: it streams from the backfilled sink, or is the backfilled "

@@ -157,7 +157,7 @@ class PreviewRun:
                 return f"it reads what {name} writes, which is left out"
             shapes = (side.shapes.get(name) for side in (trial.before, trial.after))
             if name not in trial.called and any(each and each.function for each in shapes):
-                return f"it reads what the function of {name} writes, which needs --call {name}"
+                return f"it reads what the foreachBatch or foreach function of {name} writes, which needs --call {name}"
         return member.reason
 
     def _prepared(self, before: Child, member: Member, old: Reached, new: Reached) -> Task | None:
@@ -198,7 +198,7 @@ def _why_not(member: Member, old: Reached, new: Reached, request: Request, *, is
     if any(each.starts_afresh for side in (old, new) for each in side.inspection.script.queries if each.name == query):
         return "the script discards its checkpoint at every start, and so reads its input again"
     if not is_called and bool(old.shapes[query].function) != bool(new.shapes[query].function):
-        return f"only one side has a function, so it needs --call {member.name}"
+        return f"only one side has a foreachBatch or foreach function, so it needs --call {member.name}"
     return "" if old.shapes[query].sources == new.shapes[query].sources else "this code reads other sources"
 
 
