@@ -218,6 +218,8 @@ def test_down_tells_two_homes_on_one_host_with_one_database_apart(
 ) -> None:
     stub = tmp_path / "stub" / "pipelines" / "driver_process.py"
     stub.parent.mkdir(parents=True)
+    # Without it, the real package on PYTHONPATH would win.
+    stub.with_name("__init__.py").touch()
     stub.write_text("input()")
     owner = tmp_path / "owner"
     command = [sys.executable, *(["-c", "input()"] if is_foreground else ["-m", "pipelines.driver_process", "live"])]
