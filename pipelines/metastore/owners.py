@@ -1,7 +1,6 @@
 """Records which service has a pipeline name, because topics, groups, transactional ids and folders carry only that name.
 
 The record is the owner topic `<pipeline>-owned-by-<service>`. It stays empty, so a subscription by pattern gets no row
-from collections.abc import Collection
 from it, and the ACLs on the pipeline's prefix cover it.
 
 A deploy creates its owner topic, and then lists all topics until the list has it. Every broker learns of new topics in the

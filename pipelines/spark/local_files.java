@@ -58,6 +58,7 @@ public class RawLocalFsInJava extends DelegateToFileSystem {
     }
 }
 
+/** LocalFs takes no other file system either. Unlike with it, CheckpointFileManager.isLocal is false, which Spark 4.3 does not use. */
 public class LocalFsInJava extends ChecksumFs {
     public LocalFsInJava(URI uri, Configuration conf) throws IOException, URISyntaxException {
         super(new RawLocalFsInJava(conf));
