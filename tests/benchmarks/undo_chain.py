@@ -113,19 +113,17 @@ class Chain:
 
     def __init__(self, folder):
         self.folder = shutil.copytree(EXAMPLE, folder)
-        self._variables = {**os.environ, "ROLLFORWARD_HOME": str(folder / "home")}
+        self.variables = {**os.environ, "ROLLFORWARD_HOME": str(folder / "home")}
         self.command("up", "--no-dagster")
-        self.bootstrap = self._variables["BROKER"] = Stack(folder / "home").status().bootstrap_servers
+        self.bootstrap = self.variables["BROKER"] = Stack(folder / "home").status().bootstrap_servers
         topics.create(self.bootstrap, TOPIC, partitions=2)
-        self.orders = Orders(self.bootstrap)
+        self.orders, self.gold = Orders(self.bootstrap), "lake/gold"
 
     def command(self, *words):
         """Returns its seconds."""
         began = time.monotonic()
         command = [sys.executable, "-m", "ops.cli.main", *words]
-        done = subprocess.run(
-            command, cwd=self.folder, env=self._variables, capture_output=True, text=True, check=False
-        )
+        done = subprocess.run(command, cwd=self.folder, env=self.variables, capture_output=True, text=True, check=False)
         if done.returncode:
             raise RuntimeError(f"{shlex.join(words)} has failed\n{done.stdout}{done.stderr}")
         tell(
@@ -135,7 +133,9 @@ class Chain:
 
     def deploy(self, *layers):
         for layer in layers:
-            self.command("deploy", f"{layer}.py", "-p", layer, *(["--writes", "revenue=lake/gold"] * (layer == "gold")))
+            self.command(
+                "deploy", f"{layer}.py", "-p", layer, *(["--writes", f"revenue={self.gold}"] * (layer == "gold"))
+            )
 
     def start(self):
         for layer in LAYERS:

@@ -10,7 +10,7 @@ from infra.java import find_java
 from tests.benchmarks.systems.base import NotPossible
 from tests.benchmarks.systems.spark import Spark
 
-_HADOOP_AWS = "org.apache.hadoop:hadoop-aws:3.5.0"
+HADOOP_AWS = "org.apache.hadoop:hadoop-aws:3.5.0"
 _SPARK_CLOUD = "org.apache.spark:spark-hadoop-cloud_2.13:4.3.0"
 # It writes each file once. The default manager renames it, which S3 does by copying.
 _FILE_MANAGER = "org.apache.spark.internal.io.cloud.AbortableStreamBasedCheckpointFileManager"
@@ -33,7 +33,7 @@ class SparkOnS3(Spark):
         self._read = cache(lambda key: self._client.get_object(Bucket=bucket.name, Key=key)["Body"].read())
         self._command[-1] = f"s3a://{bucket.name}/checkpoint"
         java = find_java(self.broker.cache)
-        self._jars += packages.resolve([_HADOOP_AWS], java, cache=self.broker.cache)
+        self._jars += packages.resolve([HADOOP_AWS], java, cache=self.broker.cache)
         self._jars += packages.resolve([_SPARK_CLOUD], java, excludes=["*:*"], cache=self.broker.cache)
 
     def conf(self) -> dict[str, str]:
