@@ -1,6 +1,6 @@
 """Entry point of the detached driver process.
 
-It launches the store servers' fork server first, and imports the driver while that starts.
+For SQL, it launches the store servers' fork server first, and imports the driver while that starts.
 """
 
 import argparse
@@ -70,8 +70,10 @@ def run(name: str, *, until_end: bool, is_script: bool = False, server_main: Cal
     """
     settings = load_settings()
     work = spark_folder(settings.home, require_name(name, "pipeline"))
-    # This may fork, so it comes before the first thread.
-    launch_early(settings, name, server_main)
+    # A script may need no store server. If it does, the fork server starts beside its JVM.
+    if not is_script:
+        # This may fork, so it comes before the first thread.
+        launch_early(settings, name, server_main)
     allocator.trim_periodically()
     if not is_script and (not settings.small_batch_records or (until_end and settings.spark_start == AT_ONCE)):
         jvm.launch(settings, work)

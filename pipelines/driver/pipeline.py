@@ -253,7 +253,8 @@ class PipelineDriver:
         # A rewind that began before this driver had a row does not wait for it.
         (self._registry.find(self.name) or self._row).require_no_rewind()
         self._servers.launch(expects_tasks=bool(self._row.queries))
-        warm_up_in_background("JIT compilation", jit_warmup.ready)
+        if self._row.queries:
+            warm_up_in_background("JIT compilation", jit_warmup.ready)
         self._admin.check()
         # Check this before fencing an earlier driver.
         for deployed in deployed_stages(self._row):

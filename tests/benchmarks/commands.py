@@ -50,6 +50,7 @@ DRIVER = "pipelines.driver_process"
 PREVIEW = ("deploy", "bronze.py", "-p", "bronze", "--replace", "--preview", "--downstream", "--call", "gold.revenue")
 SQL = f"""CREATE STREAM orders (shop STRING, cents BIGINT) WITH (kafka_topic='{TOPIC}', value_format='json');
 CREATE TABLE totals AS SELECT shop, SUM(cents) AS cents FROM orders WHERE cents > {{least}} GROUP BY shop;"""
+HOURLY = SQL.format(least=0).replace("WHERE", "WINDOW TUMBLING (SIZE 1 HOUR, RETENTION 2 DAYS) WHERE")
 
 
 @contextmanager
@@ -252,9 +253,9 @@ def measure_records(chain):
         name, numbers = f"r{count}", np.arange(count)
         table = pa.table({"shop": (numbers % (count // 10)).astype(str), "cents": numbers + 1})
         pq.write_table(table, chain.folder / "orders.parquet")
-        (chain.folder / "totals.sql").write_text(SQL.format(least=0).replace(TOPIC, f"orders-{name}"))
+        (chain.folder / "totals.sql").write_text(HOURLY.replace(TOPIC, f"orders-{name}"))
         commands = (
-            f"produce orders-{name} orders.parquet --partitions 2",
+            f"produce orders-{name} orders.parquet",
             f"deploy totals.sql -p {name}",
             f"run {name} --until-end",
             f"start {name}",

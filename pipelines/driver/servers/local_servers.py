@@ -62,10 +62,6 @@ class LocalServers:
         if self.servers:
             self._forks.start()
 
-    def release_idle(self) -> None:
-        """End the fork server. It starts again if a server is needed later."""
-        self._forks.stop()
-
     def has_dead(self) -> bool:
         """Whether a server has exited and is not replaced yet."""
         return any(server is not None and server.exit_code() is not None for server in self.servers)

@@ -188,8 +188,6 @@ class StoreServers:
         """Start the local servers' fork server, or start pinging the pool, so that opening tasks need not wait."""
         if expects_tasks:
             self._local.launch()
-        else:
-            self._local.release_idle()
         self._pool.launch()
 
     def start_early(self, *, embedded: bool = False) -> None:
