@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from pipelines.formats.layout import Layout, Row
     from pipelines.plan.types import SqlType
 
+# `json.dumps` with these options would make one for each value.
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
+
 
 def dump(value: Any) -> str:
     """The value as JSON, without escaping non-ASCII characters.
@@ -22,6 +25,10 @@ def dump(value: Any) -> str:
     Raises `TypeError` for a value that JSON cannot represent.
     """
     match value:
+        case str():
+            return _ENCODER.encode(value)
+        case int() if type(value) is int:
+            return str(value)
         case Decimal():
             return f"{value:f}"
         case bytes():
@@ -34,7 +41,7 @@ def dump(value: Any) -> str:
             return "{" + ",".join(f"{dump(str(name))}:{dump(part)}" for name, part in value.items()) + "}"
         case list() | tuple():
             return "[" + ",".join(map(dump, value)) + "]"
-    return json.dumps(value, ensure_ascii=False, allow_nan=False)
+    return _ENCODER.encode(value)
 
 
 def document_of(row: Row, layout: Layout, types: Sequence[SqlType]) -> Any:
