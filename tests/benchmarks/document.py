@@ -128,7 +128,8 @@ def comparison_section(
 
 def lakehouse_section(rows: Sequence[Row]) -> list[str]:
     """One table of the lakehouse job, with Rollforward's ratios to default and to tuned Spark. Empty if it has not run."""
-    measured, peers, lines = systems(rows, "lakehouse"), ("spark", "spark-tuned"), []
+    measured, lines = systems(rows, "lakehouse"), []
+    peers = [each for each in ("spark", "spark-tuned") if each in measured]
     for metric, unit in SCENARIOS["lakehouse"].units.items():
         values = [value_of(rows, "lakehouse", system, metric) for system in measured]
         ratios = [ratio_of(rows, "lakehouse", (report.OUR_SCRIPT, peer), metric) for peer in peers]
