@@ -158,4 +158,5 @@ def test_previews_find_bugs_and_change_nothing(user, shop):
     assert not any((HOME / "preview").iterdir())
     assert "only this code deletes it" in text and "topic audit 0 0 5" in text and "starts 0 0 1" in text
     assert "has not let the script delete" in text and "kept.txt" in text
-    assert ("running", 1) == (user.status("shop")["state"], user.status("shop")["revision"])
+    status = user.status("shop")
+    assert ("running", [1]) == (status["state"], [each["revision"] for each in status["revisions"]])
